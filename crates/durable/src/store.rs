@@ -51,7 +51,8 @@ pub fn for_each_entry<E: From<StorageError>>(
         if entries.is_empty() {
             break;
         }
-        for stored in entries {
+        // A read is limited by size, so it can return entries after `last`.
+        for stored in entries.into_iter().take_while(|stored| stored.index <= last) {
             next = stored.index.next();
             take(&stored)?;
         }

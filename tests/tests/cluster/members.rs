@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use amq_protocol::protocol::{BasicProperties, confirm};
 use warrenmq_tests::cluster::{Cluster, free_address};
-use warrenmq_tests::methods::{exchange_declare, publish, queue_bind, queue_declare};
+use warrenmq_tests::methods::{exchange_declare, publish, queue_bind, queue_declare, table, text};
 use warrenmq_tests::{Node, Setup, Wire, With, eventually};
 
 /// A durable queue with messages from 1 to `count`, which are confirmed.
@@ -97,6 +97,29 @@ fn a_fourth_node_joins_a_running_cluster_and_leaves_it_again() {
     node.ctl_ok(&["start_app"]);
     assert_eq!(node.ctl_ok(&["list_queues", "name"]).trim(), "", "it is a new node");
     assert_eq!(Wire::open(cluster.node(2)).take_text("q").as_deref(), Some("2"));
+}
+
+#[test]
+fn the_last_member_replays_a_stream_once_after_a_membership_change() {
+    let append = |node: &Node| {
+        let (mut c, arguments) = (Wire::open(node), table([("x-queue-type", text("stream"))]));
+        c.call(queue_declare("s").with(|m| (m.durable, m.arguments) = (true, arguments)));
+        c.call(confirm::Select::default());
+        c.publish_with(publish("", "s"), BasicProperties::default(), "m");
+        c.all_confirmed(1..=1);
+        c.ready("s")
+    };
+    let mut cluster = Cluster::empty();
+    let (a, b) = (cluster.start_single("a@one"), cluster.start_single("b@two"));
+    assert_eq!(append(cluster.node(a)), 1);
+    join(cluster.node(b), cluster.address(a));
+    are_complete(cluster.node(a), &["a@one", "b@two"]);
+    cluster.node(b).ctl_ok(&["stop_app"]);
+    cluster.node(b).ctl_ok(&["reset"]);
+    assert_eq!(append(cluster.node(a)), 2);
+    cluster.kill(a);
+    cluster.start_one(a);
+    assert_eq!(append(cluster.node(a)), 3);
 }
 
 #[test]
