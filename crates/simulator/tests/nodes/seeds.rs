@@ -53,7 +53,7 @@ fn the_guarantees_hold_while_replicas_move() {
 fn run_seeds(default_seeds: u64, run: fn(u64) -> Summary) {
     let seeds = match number("WARRENMQ_SIM_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..number("WARRENMQ_SIM_SEEDS").unwrap_or(default_seeds),
+        None => 0..number("WARRENMQ_NODE_SIM_SEEDS").or_else(|| number("WARRENMQ_SIM_SEEDS")).unwrap_or(default_seeds),
     };
     log_if_wanted();
     let next = AtomicU64::new(seeds.start);
