@@ -415,8 +415,8 @@ fn accepted(file: usize, damage: impl FnOnce(&[u8]) -> Damage) -> (Node, u64, Pa
     // Without the snapshot, the loss of the first file would also move the queue to another virtual host.
     eventually("a metadata snapshot contains the queue", || {
         let snapshots = files_in(&node.data_dir());
-        let mut contents =
-            of_kind(&snapshots, "replicated-metadata").filter_map(|path| fs::read(node.data_dir().join(path)).ok());
+        let mut contents = of_kind(&snapshots, "snapshots/replicated-metadata")
+            .filter_map(|path| fs::read(node.data_dir().join(path)).ok());
         contents.any(|bytes| bytes.windows(6).any(|name| name == b"orders"))
     });
     node.terminate();
