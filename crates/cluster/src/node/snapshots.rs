@@ -214,8 +214,10 @@ impl Node {
                 if self.transfers.sending.get(&(group, peer)).is_some_and(|sending| sending.snapshot == snapshot) {
                     self.give_up_sending(group, peer);
                     // A member that was removed and added again never accepts a snapshot from before its removal.
-                    let is_old = self.group_mut(group).is_some_and(|it| snapshot.index.0 < it.configured_at());
-                    if is_old && self.transfers.sending.keys().all(|(of, _)| *of != group) {
+                    let outdated = self.group_mut(group).filter(|it| snapshot.index.0 < it.configured_at());
+                    let Some(members) = outdated.map(|it| it.configuration().members()) else { return };
+                    // A transfer to a removed member would keep the snapshot on offer until its timeout.
+                    if !self.transfers.sending.keys().any(|(of, to)| *of == group && members.contains(to)) {
                         self.abandon_snapshot(group, snapshot);
                     }
                 }

@@ -50,6 +50,12 @@ fn the_guarantees_hold_while_replicas_move() {
     run_seeds(DEFAULT_MOVING_SEEDS, |seed| run_plan(seed, Plan::MovingReplicas));
 }
 
+/// In this seed, a member refuses a snapshot that the leader also sends to a closed replica.
+#[test]
+fn a_transfer_to_a_closed_replica_does_not_delay_a_new_one() {
+    run_plan(12, Plan::MovingReplicas);
+}
+
 fn run_seeds(default_seeds: u64, run: fn(u64) -> Summary) {
     let seeds = match number("WARRENMQ_SIM_SEED") {
         Some(seed) => seed..seed + 1,
