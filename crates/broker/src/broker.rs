@@ -12,7 +12,7 @@ use stream_connection::Streaming;
 use tokio::sync::mpsc;
 
 /// How long the others may take to do without a node that leaves: each group has to give its vote to somebody else first.
-const LEAVE_PATIENCE: Duration = Duration::from_secs(20);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a node that is about to leave waits for its connections to the other nodes. It has only just started.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECT_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -110,7 +110,7 @@ impl Broker {
             mark(false)?;
             return Err(error);
         }
-        let left = tokio::time::timeout(LEAVE_PATIENCE, self.node.membership().dismissed()).await;
+        let left = tokio::time::timeout(LEAVE_TIMEOUT, self.node.membership().dismissed()).await;
         let needed = "this node's removal has begun and cannot be undone, but its data is still being replicated to the other nodes. \
                       Repeat reset until it succeeds";
         left.map(drop).map_err(|_| AdminError::Unavailable(needed.to_owned()))
@@ -147,12 +147,12 @@ impl Broker {
             })
     }
 
-    /// Stops shovels, closes all client connections and waits until they are gone, at most `patience`.
-    pub async fn stop(&self, patience: Duration) {
+    /// Stops shovels, closes all client connections and waits until they are gone, at most `timeout`.
+    pub async fn stop(&self, timeout: Duration) {
         // A shovel can be the last consumer of an auto-delete queue.
         self.node.begin_stop().await;
         self.administration.stop_shovels().await;
-        self.node.close_connections(patience).await;
+        self.node.close_connections(timeout).await;
     }
 }
 

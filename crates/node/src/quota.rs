@@ -24,7 +24,7 @@ use topology::ConnectionId;
 use crate::settings::Settings;
 
 /// How long another node may take to say what it has. A client that waits for `connection.open-ok` gives up after several seconds.
-const PATIENCE: Duration = Duration::from_secs(1);
+const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Who came first, on whatever node: earlier tickets are smaller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -217,7 +217,7 @@ impl Quotas {
         let asked: Bytes =
             json!({"about": "usage", "vhost": vhost, "user": user, "time": time, "member": member}).to_string().into();
         let mut usage = Usage::default();
-        for answer in peers.request_all(PeerRequest::Admin(asked), PATIENCE).await {
+        for answer in peers.request_all(PeerRequest::Admin(asked), PEER_TIMEOUT).await {
             let counts = serde_json::from_slice::<[u64; 3]>(&answer);
             let [connections_of_vhost, connections_of_user, channels_of_user] = counts.unwrap_or_default();
             usage = usage.plus(Usage { connections_of_vhost, connections_of_user, channels_of_user });

@@ -18,7 +18,7 @@ use crate::task::Connection;
 /// For so long it is known where others are: clients ask for each stream, and nodes seldom move.
 const KNOWN_FOR: Duration = Duration::from_secs(5);
 /// A node knows its addresses at once: one that takes longer is not reached.
-const PATIENCE: Duration = Duration::from_millis(700);
+const PEER_TIMEOUT: Duration = Duration::from_millis(700);
 /// A question where a stream is waits so long for an election: some clients give up when they hear that it has no leader.
 const ELECTION_PATIENCE: Duration = Duration::from_secs(2);
 /// Meanwhile the leader is looked for so often.
@@ -78,7 +78,7 @@ impl Streaming {
             Some((_, others)) => others,
             None => {
                 let question = json!({"about": "stream_endpoint"}).to_string().into();
-                let answers = self.node.peers().request_all(PeerRequest::Admin(question), PATIENCE).await;
+                let answers = self.node.peers().request_all(PeerRequest::Admin(question), PEER_TIMEOUT).await;
                 let others: BTreeMap<String, Addresses> =
                     answers.iter().filter_map(|answer| addresses_of(&serde_json::from_slice(answer).ok()?)).collect();
                 *self.endpoints.others.lock() = Some((Instant::now(), others.clone()));

@@ -1,7 +1,7 @@
 //! Runs many seeds, and prints a seed that fails.
 //!
 //! `WARRENMQ_SIM_SEED=n` runs one seed, and `WARRENMQ_SIM_SEEDS=n` runs that many. `WARRENMQ_SIM_LOG=debug`, or another level, shows
-//! the logs of the nodes.
+//! the logs of the nodes. `WARRENMQ_NODE_SIM_SEEDS` overrides the number of seeds for this simulator alone.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
