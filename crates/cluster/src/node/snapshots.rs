@@ -21,7 +21,7 @@ use storage::{GroupId, Index, Term};
 
 use super::{
     Node,
-    transfer::{AGAIN, GIVE_UP, KEEP_OFFER, Offer, PIECE_BYTES, Receiving, Sending, WINDOW_BYTES},
+    transfer::{AGAIN, GIVE_UP, KEEP_OFFER, Offer, PIECE_BYTES, Receiving, STORE_RETRY_DELAY, Sending, WINDOW_BYTES},
 };
 use crate::{
     event::{Event, SnapshotId},
@@ -129,6 +129,14 @@ impl Node {
         if !taken {
             self.drop_receiving(group);
             self.say_done(group, snapshot);
+        }
+    }
+
+    /// The user cannot store the snapshot. After a delay, the transfer is dropped, and the leader's next offer starts it again.
+    pub fn snapshot_store_failed(&mut self, group: GroupId, snapshot: SnapshotId, now: Duration) {
+        let receiving = self.transfers.receiving.get_mut(&group);
+        if let Some(receiving) = receiving.filter(|it| it.snapshot == snapshot && !it.installing) {
+            (receiving.accepted, receiving.failed_at) = (false, Some(now));
         }
     }
 
@@ -299,6 +307,7 @@ impl Node {
                     stored: 0,
                     complete: false,
                     installing: false,
+                    failed_at: None,
                     heard_at: now,
                     said_at: now,
                 };
@@ -372,17 +381,13 @@ impl Node {
 
     fn poll_receiving(&mut self, now: Duration) {
         let waited = |since: Duration| now.saturating_sub(since);
-        let receiving = self.transfers.receiving.iter();
-        let idle = receiving.filter(|(_, receiving)| !receiving.installing && waited(receiving.heard_at) > AGAIN);
-        let idle: Vec<_> = idle.map(|(group, receiving)| (*group, waited(receiving.heard_at) > GIVE_UP)).collect();
-        for (group, too_long) in idle {
-            if too_long {
+        let open = self.transfers.receiving.iter().filter(|(_, receiving)| !receiving.installing);
+        for group in open.map(|(group, _)| *group).collect::<Vec<_>>() {
+            let Receiving { accepted, complete, failed_at, heard_at, said_at, .. } = self.transfers.receiving[&group];
+            if waited(heard_at) > GIVE_UP || failed_at.is_some_and(|at| waited(at) > STORE_RETRY_DELAY) {
                 self.drop_receiving(group);
-                continue;
-            }
-            let receiving = &self.transfers.receiving[&group];
-            if receiving.accepted && !receiving.complete && waited(receiving.said_at) > AGAIN {
-                // A piece was lost, or the leader has not heard: it goes on from here.
+            } else if accepted && !complete && waited(heard_at.max(said_at)) > AGAIN {
+                // A piece or the acceptance was lost. The leader continues from the received offset.
                 self.say_accept(group, now);
             }
         }

@@ -16,6 +16,8 @@ pub(super) const WINDOW_BYTES: u64 = 1 << 20;
 pub(super) const AGAIN: Duration = Duration::from_millis(500);
 /// Without any progress for so long a transfer is given up; raft starts another.
 pub(super) const GIVE_UP: Duration = Duration::from_secs(30);
+/// A receiver that cannot store a snapshot waits this long before it accepts the offer again. Each attempt sends the whole snapshot.
+pub(super) const STORE_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// A view that nobody reads is released after so long; a follower that comes a little later finds it.
 pub(super) const KEEP_OFFER: Duration = Duration::from_secs(10);
 
@@ -56,6 +58,8 @@ pub(super) struct Receiving {
     pub(super) complete: bool,
     /// Raft has it and it is on its way to disk.
     pub(super) installing: bool,
+    /// When the user reported that it cannot store the snapshot.
+    pub(super) failed_at: Option<Duration>,
     pub(super) heard_at: Duration,
     pub(super) said_at: Duration,
 }

@@ -43,7 +43,8 @@ impl ReplicatedMetadata {
                 if last {
                     let state = Bytes::from(std::mem::take(state));
                     if let Err(error) = self.shards.store().snapshots().store(INCOMING, std::slice::from_ref(&state)) {
-                        return tracing::error!(%error, "cannot store the metadata snapshot received from another node");
+                        self.group.with_node(|node, now| node.snapshot_store_failed(METADATA, snapshot, now));
+                        return tracing::error!(%error, "cannot store the metadata snapshot received from another node; retrying");
                     }
                     *arrived = Some((snapshot, state));
                 }

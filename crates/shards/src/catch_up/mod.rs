@@ -379,8 +379,10 @@ impl Transfers {
 
     /// The log has no space for the messages of a full transfer. The sender tries again later.
     pub(crate) fn incoming_failed(&mut self, error: &StorageError, state: &ReplicaState) {
-        tracing::error!(group = %state.group.id(), %error, "cannot store the snapshot received from another node");
-        self.receiving.take_if(|receiving| matches!(receiving, Receiving::Full(_)));
+        let failed = self.receiving.take_if(|receiving| matches!(receiving, Receiving::Full(_)));
+        if let Some(snapshot) = failed.and_then(|receiving| receiving.snapshot()) {
+            Self::report_store_failure(snapshot, error, state);
+        }
         let group = incoming_group(state.group.id());
         self.last_index = state.reader.log().status(group).map_or(Index(0), |status| status.last);
         state.reader.log().resume(group);
@@ -402,10 +404,19 @@ impl Transfers {
             Err(error) => return tracing::error!(group = %state.group.id(), %error, "snapshot transfer aborted"),
         };
         if let Err(error) = self.store_incoming(snapshot, &restored, state) {
-            return tracing::error!(group = %state.group.id(), %error, "cannot store the snapshot received from another node");
+            return Self::report_store_failure(snapshot, &error, state);
         }
         self.arrived = Some(Arrived { snapshot, restored, streams: Some(streams) });
         self.report_stored(Some(snapshot), received, state);
+    }
+
+    /// Only a full disk is retried. The messages of each attempt stay in the log until the node restarts.
+    fn report_store_failure(snapshot: SnapshotId, error: &StorageError, state: &ReplicaState) {
+        let group = state.group.id();
+        tracing::error!(%group, %error, "cannot store the snapshot received from another node");
+        if error.is_full() {
+            state.group.with_node(|node, now| node.snapshot_store_failed(group, snapshot, now));
+        }
     }
 
     fn report_stored(&self, snapshot: Option<SnapshotId>, bytes: u64, state: &ReplicaState) {

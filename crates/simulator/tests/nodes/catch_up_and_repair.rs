@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use durable::{Files, Guard};
-use inboxes::{ReplicaInput, ShardInput};
+use durable::{Files, Guard, METADATA};
+use inboxes::{MetadataInput, ReplicaInput, ShardInput};
 use runtime::simulated;
 use shards::IntegrityCounts;
 use storage::{FileSystem as _, GroupId, Index};
@@ -235,4 +235,29 @@ fn missed_log_entries_are_rate_limited_unless_the_majority_depends_on_them() {
         scenario.until(TIMEOUT_MS, "the follower does not catch up", |scenario| last(scenario, absent) >= end);
         assert_eq!(scenario.counts(absent).catch_up_received_bytes, 0, "the follower received a snapshot");
     }
+}
+
+#[test]
+fn a_metadata_snapshot_is_sent_again_after_a_full_disk() {
+    const ABSENT: usize = 2;
+    let (mut scenario, _) = Scenario::with_one_queue(6);
+    let installed = |scenario: &Scenario| {
+        let view = scenario.world.process(ABSENT).and_then(|it| it.node.groups().view(METADATA));
+        view.expect("the node runs").counts.snapshots_installed
+    };
+    scenario.world.deafen(ABSENT, u64::MAX);
+    for number in 1..4 {
+        scenario.propose_queue(0, number, false, None);
+        scenario.pass(6000);
+        for process in scenario.world.processes() {
+            process.within(|it| it.node.metadata().send(MetadataInput::StoreSnapshot));
+        }
+    }
+    scenario.pass(500);
+    scenario.world.hosts[ABSENT].fs.set_capacity(0);
+    scenario.world.end_faults();
+    scenario.pass(3000);
+    assert_eq!(installed(&scenario), 0, "the disk is full");
+    scenario.world.hosts[ABSENT].fs.set_capacity(u64::MAX);
+    scenario.until(TIMEOUT_MS, "the snapshot is not sent again", |scenario| installed(scenario) == 1);
 }
