@@ -37,6 +37,8 @@ impl FeatureLevel {
     pub const EXACTLY_ONCE: Self = Self(10);
     /// Leader announcements and removal requests, for nodes without a replica of a shard.
     pub const OPTIONAL_REPLICAS: Self = Self(10);
+    /// The leader's term in the request that starts a forwarding session.
+    pub const SESSION_TERMS: Self = Self(10);
     /// The level of this build.
     pub const CURRENT: Self = Self::WORK_QUEUES;
 }

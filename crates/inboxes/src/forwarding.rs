@@ -36,6 +36,8 @@ pub enum Request {
     Hello {
         /// The incarnation of the forwarder's node. Batches are numbered within it.
         run: u64,
+        /// The term of the leader for which the session is meant. `None` for an in-memory shard, and between different releases.
+        term: Option<u64>,
         /// The forwarder's consumers and their unacknowledged messages.
         holdings: Vec<Holding>,
         /// The credit of those consumers that have a link or a channel limit. Empty for a leader that does not enforce credit.

@@ -13,7 +13,7 @@ pub(crate) struct Clients {
     pub(crate) connections: ShardConnections,
     /// Some node has led since this node started.
     pub(crate) has_had_leader: bool,
-    /// The highest term that is known to have a leader.
+    /// The highest term that is known to have a leader. It stays 0 for an in-memory shard.
     term: Term,
     /// The leader of that term, if it has announced itself. It overrides the local replica, which may have left the group.
     announced: Option<MemberId>,
@@ -35,8 +35,14 @@ impl Clients {
     /// Begins a session with the leader that the local replica follows, unless an announcement is at least as recent.
     pub(crate) fn follow(&mut self, leader: Option<MemberId>, transport: &impl Transport) {
         if self.announced.is_none() || self.announced != self.forwarder.leader() {
-            self.forwarder.connect(self.announced.or(leader), &mut self.connections, transport);
+            self.connect(self.announced.or(leader), transport);
         }
+    }
+
+    /// Begins a session with the leader of the highest known term.
+    pub(crate) fn connect(&mut self, leader: Option<MemberId>, transport: &impl Transport) {
+        let term = (self.term > Term(0)).then_some(self.term.0);
+        self.forwarder.connect(leader, term, &mut self.connections, transport);
     }
 
     /// Records the announcement of another node. Returns whether the forwarder needs a new session with it.

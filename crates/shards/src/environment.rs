@@ -51,6 +51,10 @@ impl Transport for NodeEnvironment<'_> {
         self.context.peers().peer_supports(leader, FeatureLevel::NEGOTIATED)
     }
 
+    fn checks_term(&self, leader: MemberId) -> bool {
+        self.context.peers().peer_supports(leader, FeatureLevel::SESSION_TERMS)
+    }
+
     fn send(&self, leader: MemberId, session: u64, request: Request) {
         let shard = self.context.address(self.slot);
         self.context.peers().send(leader, &NodeMessage::ToLeader { shard, session, request });

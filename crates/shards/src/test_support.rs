@@ -66,6 +66,10 @@ impl Transport for &FakeNode {
         self.session.get()
     }
 
+    fn checks_term(&self, _: MemberId) -> bool {
+        true
+    }
+
     fn enforces_credit(&self, _: MemberId) -> bool {
         true
     }

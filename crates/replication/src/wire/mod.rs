@@ -409,10 +409,15 @@ fn put_request(out: &mut Writer, request: &Request) {
             out.consumer(*consumer);
             out.number(u64::from(*limit));
         }
-        Request::Hello { run, holdings, credits } => {
-            out.byte(if credits.is_empty() { 1 } else { 5 });
+        Request::Hello { run, term, holdings, credits } => {
+            if let Some(term) = term {
+                out.byte(7);
+                out.number(*term);
+            } else {
+                out.byte(if credits.is_empty() { 1 } else { 5 });
+            }
             out.number(*run);
-            if !credits.is_empty() {
+            if term.is_some() || !credits.is_empty() {
                 out.number(credits.len() as u64);
             }
             for (consumer, limit) in credits {
@@ -448,10 +453,11 @@ fn put_request(out: &mut Writer, request: &Request) {
 
 fn read_request(input: &mut Reader<'_>) -> Read<Request> {
     Some(match input.byte()? {
-        kind @ (1 | 5) => {
+        kind @ (1 | 5 | 7) => {
+            let term = if kind == 7 { Some(input.number()?) } else { None };
             let run = input.number()?;
             let mut credits = Vec::new();
-            for _ in 0..if kind == 5 { input.number()? } else { 0 } {
+            for _ in 0..if kind == 1 { 0 } else { input.number()? } {
                 credits.push((input.consumer()?, input.as_()?));
             }
             let mut holdings = Vec::new();
@@ -460,7 +466,7 @@ fn read_request(input: &mut Reader<'_>) -> Read<Request> {
                 let spec = if input.flag()? { Some(read_spec(input)?) } else { None };
                 holdings.push(Holding { queue, consumer, spec, arrival, held: input.intervals()? });
             }
-            Request::Hello { run, holdings, credits }
+            Request::Hello { run, term, holdings, credits }
         }
         2 => Request::Batch(read_batch(input)?),
         3 => Request::Ended { connection: input.number()? },

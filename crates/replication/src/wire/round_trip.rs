@@ -234,7 +234,7 @@ proptest! {
         (consumer, spec, held) in (consumer(), option::of(spec()), sequences()),
     ) {
         let holdings = vec![Holding { queue: QueueId(first), consumer, spec, arrival: second, held }];
-        let requests = [Request::Hello { run: first, holdings, credits: Vec::new() }, Request::Ended { connection: first }, Request::Taken { connection: first, bytes: second }];
+        let requests = [Request::Hello { run: first, term: flag.then_some(second), holdings, credits: Vec::new() }, Request::Ended { connection: first }, Request::Taken { connection: first, bytes: second }];
         let state = ExchangeState { is_all: flag, keys: vec![(bytes[..].into(), first)], messages: vec![message.clone()], ..ExchangeState::of(&(*name).into()) };
         let level = FeatureLevel::NEGOTIATED;
         let others = [

@@ -158,7 +158,7 @@ pub(crate) fn receive(
     connections: &mut ShardConnections,
     effects: &mut Vec<Effect>,
 ) -> Option<ForwardedBatch> {
-    if let Request::Hello { run: incarnation, holdings, credits } = request {
+    if let Request::Hello { run: incarnation, holdings, credits, .. } = request {
         tracing::debug!(?from, session, holdings = holdings.len(), "forwarding session opened by another node");
         let forwarder = connections.sessions.0.entry(from).or_default();
         if forwarder.incarnation == incarnation && session < forwarder.session {
@@ -276,7 +276,8 @@ mod tests {
     #[test]
     fn a_lost_rejection_is_repeated_in_the_next_session() {
         let from = MemberId::from_raw(7).expect("not zero");
-        let hello = |session| (session, Request::Hello { run: 1, holdings: Vec::new(), credits: Vec::new() });
+        let hello =
+            |session| (session, Request::Hello { run: 1, term: None, holdings: Vec::new(), credits: Vec::new() });
         let (mut shard, mut connections, mut effects) =
             (Shard::new(), ShardConnections::new(crate::connections::Disk::Remote), Vec::new());
         let mut request = |connections: &mut ShardConnections, (session, request)| {
@@ -303,7 +304,7 @@ mod tests {
             (Shard::new(), ShardConnections::new(crate::connections::Disk::Remote), Vec::new());
         // The third session belongs to a new incarnation of the node, which numbers its batches from the start.
         for (session, incarnation, is_repeated) in [(1, 1, false), (2, 1, true), (3, 2, false)] {
-            let hello = Request::Hello { run: incarnation, holdings: Vec::new(), credits: Vec::new() };
+            let hello = Request::Hello { run: incarnation, term: None, holdings: Vec::new(), credits: Vec::new() };
             receive(from, session, hello, &mut shard, &mut connections, &mut effects);
             let batch = Request::Batch(Batch { connection: 5, number: 3, ..Batch::default() });
             let batch = receive(from, session, batch, &mut shard, &mut connections, &mut effects).expect("a batch");
@@ -319,7 +320,7 @@ mod tests {
         let (mut shard, mut connections, mut effects) =
             (Shard::new(), ShardConnections::new(crate::connections::Disk::Remote), Vec::new());
         for incarnation in [1, 2] {
-            let hello = Request::Hello { run: incarnation, holdings: Vec::new(), credits: Vec::new() };
+            let hello = Request::Hello { run: incarnation, term: None, holdings: Vec::new(), credits: Vec::new() };
             assert!(receive(from, 1, hello, &mut shard, &mut connections, &mut effects).is_none());
             let batch =
                 Batch { connection: incarnation, number: 3, urgent: false, ops: Vec::new(), buffers: Vec::new() };

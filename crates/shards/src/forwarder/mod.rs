@@ -37,6 +37,8 @@ pub(crate) trait Transport {
     fn next_session(&self) -> u64;
     /// Whether the leader's release limits deliveries to a consumer's credit.
     fn enforces_credit(&self, leader: MemberId) -> bool;
+    /// Whether the leader's release checks the term of a session.
+    fn checks_term(&self, leader: MemberId) -> bool;
     /// Sends a request. It is lost if the leader is not connected.
     fn send(&self, leader: MemberId, session: u64, request: Request);
     /// Sends the ops of a batch that pass `filter`, without copying its messages.
@@ -268,10 +270,11 @@ impl Forwarder {
         }
     }
 
-    /// Begins a new session, because the leader has changed or the connection to it is new.
+    /// Begins a new session, because the leader has changed or the connection to it is new. An in-memory shard has no `term`.
     pub(crate) fn connect(
         &mut self,
         leader: Option<MemberId>,
+        term: Option<u64>,
         connections: &mut ShardConnections,
         transport: &impl Transport,
     ) {
@@ -299,7 +302,8 @@ impl Forwarder {
         links.sort_unstable();
         let credits =
             links.into_iter().filter_map(|it| Some((it, self.credit_limit(leader, it, transport)?))).collect();
-        let hello = Request::Hello { run: self.incarnation, holdings, credits };
+        let term = term.filter(|_| transport.checks_term(leader));
+        let hello = Request::Hello { run: self.incarnation, term, holdings, credits };
         transport.send(leader, self.session, hello);
         let mut ended = BTreeSet::new();
         for pending in std::mem::take(&mut self.pending) {

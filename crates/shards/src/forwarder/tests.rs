@@ -37,7 +37,7 @@ impl Fixture {
     /// Returns the requests that begin the session.
     fn connect(&mut self, leader: Option<u64>) -> Vec<Request> {
         self.node.requests.take();
-        self.forwarder.connect(leader.map(member), &mut self.connections, &&self.node);
+        self.forwarder.connect(leader.map(member), None, &mut self.connections, &&self.node);
         self.forwarder.send_new(&&self.node);
         self.node.requests.take()
     }

@@ -103,6 +103,8 @@ pub(crate) struct Election {
 /// The state of one term of leadership. Dropping it loses nothing that a client was promised.
 #[derive(Default)]
 pub(crate) struct Leader {
+    /// The Raft term in which this node was elected.
+    term: u64,
     /// The connected nodes that have not reported their consumers. No client is served until it is empty.
     awaited: BTreeSet<MemberId>,
     /// When `awaited` is cleared.
@@ -136,6 +138,7 @@ impl Leader {
         cx.queues.keep_ended();
         cx.queues.set_term(election.term);
         let mut leader = Self {
+            term: election.term,
             awaited: election.forwarders,
             awaited_until_ms: time_ms().0 + election.hello_timeout_ms,
             settings: SettingsGate::for_new_leader(),

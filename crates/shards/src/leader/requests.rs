@@ -44,7 +44,11 @@ impl Leader {
             LeaderInput::Forwarded { from, session, request } => (from, session, request),
             LeaderInput::ForwarderLost(node) => return sessions::dismiss(node, cx.queues, cx.connections, cx.effects),
         };
-        if let Request::Hello { .. } = request {
+        if let Request::Hello { term, .. } = request {
+            if term.is_some_and(|term| term < self.term) {
+                // Another leader may have served the session's requests since. The forwarder begins a new session for this term.
+                return;
+            }
             self.stop_awaiting(from);
             // Earlier effects belong to the previous session.
             self.dispatch(cx);

@@ -80,7 +80,12 @@ impl Fixture {
 
     fn reconnect(&mut self) {
         self.session += 1;
-        self.receive(Request::Hello { run: 2, holdings: Vec::new(), credits: Vec::new() });
+        self.receive(Request::Hello {
+            run: 2,
+            term: Some(self.leader.term),
+            holdings: Vec::new(),
+            credits: Vec::new(),
+        });
     }
 
     fn send(&mut self, number: u64, ops: impl Into<Vec<Op>>) -> Vec<Event> {

@@ -100,8 +100,7 @@ impl ShardTask {
 
     /// Begins a forwarding session.
     fn connect(&mut self, leader: MemberId) {
-        let env = NodeEnvironment::new(&self.context, self.slot);
-        self.clients.forwarder.connect(Some(leader), &mut self.clients.connections, &env);
+        self.clients.connect(Some(leader), &NodeEnvironment::new(&self.context, self.slot));
     }
 
     fn end_turn(&mut self) {

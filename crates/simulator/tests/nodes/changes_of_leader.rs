@@ -172,6 +172,7 @@ fn a_declaration_is_answered_when_its_node_returns_from_a_partition() {
 }
 
 /// A forwarder can begin a session with a former leader before it learns of the current one, which then serves the same requests.
+/// A forwarder of an earlier release does not name the term.
 #[test]
 fn a_new_leader_ignores_requests_from_before_its_election() {
     let (mut scenario, queue) = Scenario::with_one_queue(0);
@@ -179,7 +180,9 @@ fn a_new_leader_ignores_requests_from_before_its_election() {
     let process = |host| scenario.world.process(host).expect("all nodes are running");
     let (from, run) = (process(forwarder).node.peers().me(), process(forwarder).node.peers().incarnation());
     let purge = Batch { number: 1, ops: vec![Op::Purge { queue: queue.id, token: None }], ..Batch::default() };
-    for request in [Request::Hello { run, holdings: Vec::new(), credits: Vec::new() }, Request::Batch(purge)] {
+    for request in
+        [Request::Hello { run, term: None, holdings: Vec::new(), credits: Vec::new() }, Request::Batch(purge)]
+    {
         let input = ShardInput::Leader(LeaderInput::Forwarded { from, session: 0, request });
         process(next).within(|it| it.node.shards().mailbox(queue.shard).send(input));
     }
@@ -188,6 +191,29 @@ fn a_new_leader_ignores_requests_from_before_its_election() {
     // The forwarder's next session would replace the stale one.
     scenario.world.blocked_until[forwarder][next] = scenario.world.now + 250;
     scenario.move_leader(group_of(queue), next);
+    scenario.pass(500);
+    assert_eq!(scenario.compare_replicas().queues[&queue.id].messages.len(), 50);
+}
+
+/// The requests for a former term can also be in transit until that term's leader has been elected again.
+#[test]
+fn a_leader_ignores_a_session_of_its_former_term() {
+    let (mut scenario, queue) = Scenario::with_one_queue(0);
+    let [leader, next, forwarder] = scenario.roles(queue);
+    let node = &scenario.world.process(forwarder).expect("all nodes are running").node;
+    let (from, run) = (node.peers().me(), node.peers().incarnation());
+    let term = node.groups().view(group_of(queue)).map(|view| view.term.0);
+    scenario.move_leader(group_of(queue), next);
+    scenario.fill(next, queue, 50);
+    scenario.pass(50);
+    scenario.world.blocked_until[forwarder][leader] = scenario.world.now + 250;
+    scenario.move_leader(group_of(queue), leader);
+    let purge = Batch { number: 1, ops: vec![Op::Purge { queue: queue.id, token: None }], ..Batch::default() };
+    for request in [Request::Hello { run, term, holdings: Vec::new(), credits: Vec::new() }, Request::Batch(purge)] {
+        let input = ShardInput::Leader(LeaderInput::Forwarded { from, session: 0, request });
+        let process = scenario.world.process(leader).expect("all nodes are running");
+        process.within(|it| it.node.shards().mailbox(queue.shard).send(input));
+    }
     scenario.pass(500);
     assert_eq!(scenario.compare_replicas().queues[&queue.id].messages.len(), 50);
 }
