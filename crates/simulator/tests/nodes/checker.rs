@@ -62,6 +62,9 @@ struct Queue {
     by_sequence: BTreeMap<u64, u64>,
 }
 
+/// The longest time from the end of a partition to the arrival of what was sent before it.
+const MAX_TRANSIT_MS: u64 = 150;
+
 /// The checker.
 #[derive(Debug)]
 pub(super) struct Checker {
@@ -129,7 +132,13 @@ impl Checker {
         assert_eq!(sequence, delivered.sequence, "{number} is twice in its queue: {delivered:?}");
         let other = *queue.by_sequence.entry(sequence).or_insert(number);
         assert_eq!(other, number, "two messages have the place {sequence}");
-        assert!(!message.is_gone, "{number} comes back though its end was confirmed: {delivered:?} {message:?}");
+        // The network can hold a delivery to a partitioned node while another node's client receives and settles the message.
+        let is_from_before_partition = now <= self.torn_at[host] + MAX_TRANSIT_MS
+            && message.seen_by.is_some_and(|last| last.host != host && last.since <= self.torn_at[host]);
+        assert!(
+            !message.is_gone || is_from_before_partition,
+            "{number} comes back though its end was confirmed: {delivered:?} {message:?}"
+        );
         if let Some(holder) = message.holder {
             // A client of a node that was cut off may also be the one who hears late: of the leader that others have left.
             let may_be = holder.since <= self.torn_at[holder.host] || holder.since <= self.torn_at[host];

@@ -10,6 +10,8 @@ use crate::world::{Process, SHARDS, World};
 
 /// The size of a clock step: two days, which is longer than any TTL of the scripts.
 const CLOCK_STEP_MS: i64 = 2 * 86_400_000;
+/// How long a node keeps a sample of another node's clock if it gets no newer one.
+const CLOCK_SAMPLE_MS: u64 = 5000;
 
 /// The kinds of fault that a seed enables, and their rate.
 #[derive(Debug)]
@@ -28,6 +30,8 @@ pub(super) struct Faults {
     wipe: bool,
     /// Nodes restart immediately.
     quick_restarts: bool,
+    /// The last host with a wrong clock, and the end of that fault.
+    wrong_clock: Option<(usize, u64)>,
 }
 
 impl Faults {
@@ -44,6 +48,7 @@ impl Faults {
             full_disks: rng.one_in(3),
             wipe: rng.one_in(3),
             quick_restarts: rng.one_in(2),
+            wrong_clock: None,
         }
     }
 
@@ -110,11 +115,16 @@ impl World {
         20 + self.rng.below(self.faults.interval * 2)
     }
 
-    /// Makes a node's system clock wrong, in either direction, for up to two seconds.
+    /// Makes a node's system clock wrong, in either direction, for up to two seconds. Only one clock is wrong at a time, because
+    /// a starting node follows a majority of wrong clocks (docs/clocks.md).
     fn step_clock(&mut self, host: usize) {
+        let error_ms = if self.rng.one_in(3) { -CLOCK_STEP_MS } else { CLOCK_STEP_MS };
+        let until = self.now + self.rng.below(2000);
         let Some(process) = &mut self.hosts[host].process else { return };
-        process.clock.set_error(if self.rng.one_in(3) { -CLOCK_STEP_MS } else { CLOCK_STEP_MS });
-        process.clock_wrong_until = self.now + self.rng.below(2000);
+        if self.faults.wrong_clock.is_none_or(|(last, until)| last == host || until + CLOCK_SAMPLE_MS < self.now) {
+            process.clock.set_error(error_ms);
+            (process.clock_wrong_until, self.faults.wrong_clock) = (until, Some((host, until)));
+        }
     }
 
     /// Whether three nodes are voters of every group, and `other` is running and can admit a replacement of `host`.

@@ -185,8 +185,11 @@ impl Process {
     fn write(&mut self) {
         let _guard = (self.runtime.enter(), self.span.enter());
         simulated::set_clock(Some(&self.clock));
-        if self.writer.turn() == storage::log::Turn::Worked
-            && let Err(error) = self.node.store().log().maintain()
+        let log = self.node.store().log();
+        // As the maintenance thread does, this also looks for space while the disk is full.
+        if (self.writer.turn() == storage::log::Turn::Worked
+            || log.admission() == storage::log::Admission::CriticalOnly)
+            && let Err(error) = log.maintain()
         {
             tracing::error!(%error, "the log cannot be maintained");
         }
