@@ -40,5 +40,5 @@ pub use metadata_input::{ExchangeStateSync, Freshness, MetadataInput, Progress, 
 pub use open_connections::{Counts, OpenConnections};
 pub use payload::Payload;
 pub use protocol_counters::{Consumed, ProtocolCounters, ProtocolTotals};
-pub use shard_input::{ClientInput, LeaderInput, Query, ReplicaInput, ShardInput, work_or_time};
+pub use shard_input::{ClientInput, LeaderInput, Query, ReplicaInput, ShardInput, wait_for_input};
 pub use stream_users::{Notice, StreamUsers};

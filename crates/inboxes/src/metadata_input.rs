@@ -1,4 +1,4 @@
-//! What the metadata can be asked and told, and how who asked is answered.
+//! The inputs of the metadata task.
 
 use std::sync::Arc;
 
@@ -9,49 +9,49 @@ use storage::{Index, StorageError};
 
 use crate::handle::{ConnectionHandle, Event};
 
-/// Who waits for an answer.
+/// The recipient of a response.
 #[derive(Clone, Debug)]
 pub struct ReplyTo {
     /// The connection.
     pub handle: Arc<ConnectionHandle>,
-    /// What the answer is known by there.
+    /// Identifies the request within the connection.
     pub token: Token,
 }
 
 impl ReplyTo {
-    /// Tells what became of the question.
+    /// Sends the result of the request.
     pub fn answer(self, result: Result<Applied, Exception>) {
         self.handle.mailbox.send(Event::Metadata { token: self.token, result });
     }
 }
 
-/// What the task can be sent.
+/// An input of the metadata task.
 #[derive(Debug)]
 #[expect(missing_docs, reason = "the text of a variant says what its fields are")]
 pub enum MetadataInput {
-    /// To be written and applied. `reply_to` is answered then.
+    /// Proposes a change, and responds when it is applied.
     Change { change: Change, reply_to: Option<ReplyTo> },
-    /// To be answered when what this node asked for before has taken effect.
+    /// Responds when this node's earlier changes have taken effect.
     Barrier(ReplyTo),
-    /// To be answered when all nodes that serve clients have applied what this node has applied.
+    /// Responds when all nodes that serve clients have applied what this node has applied.
     AwaitPropagation(ReplyTo),
-    /// What becomes of the group.
+    /// An event of the metadata's Raft group.
     Group(cluster::Event),
-    /// Changes that another node asks for, with its numbers.
+    /// The numbered changes that another node forwards to the leader.
     Forwarded(bytes::Bytes),
-    /// There is a new link to a node.
+    /// An inter-node connection has opened.
     Link(cluster::MemberId),
-    /// To be answered when this node surely knows what was changed until now.
+    /// A read barrier: responds when this node has applied all changes that completed before it.
     CatchUp(ReplyTo),
-    /// What another node says of how far the metadata is.
+    /// Another node's applied index or lease message.
     Progress(cluster::MemberId, Progress),
-    /// What another node says about what exchanges remember.
+    /// Another node's message about the state of exchanges.
     ExchangeStateSync(cluster::MemberId, ExchangeStateSync),
-    /// A run of another node has ended.
+    /// An incarnation of another node has ended.
     IncarnationEnded,
     /// The snapshot on disk is corrupt and must be stored again.
     StoreSnapshot,
-    /// A snapshot up to this entry is on disk, or cannot be.
+    /// The result of storing the snapshot that ends with this entry.
     Stored(Index, Result<(), StorageError>),
 }
 
@@ -67,28 +67,28 @@ pub enum ExchangeStateSync {
     Done,
 }
 
-/// What nodes tell each other about how far the metadata is. Times are of the clock of the node that wants a lease.
+/// The messages of the metadata lease protocol. Times are on the clock of the node that requests the lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the text of a variant says what its fields are")]
 pub enum Progress {
-    /// To the leader at once, to the others now and then: the entries up to this one are applied.
+    /// The sender's applied index. It goes to the leader immediately, and to the other nodes periodically.
     Applied(u64),
-    /// To the leader: the same, and the node wants to rely on what it has.
+    /// To the leader: requests a lease, and reports the applied index.
     Question { asked_at_us: u64, applied: u64 },
-    /// From the leader: what is applied up to this entry was up to date at that time.
+    /// From the leader: the metadata up to `applied` was current at the time of the request.
     Lease { asked_at_us: u64, applied: u64 },
-    /// From the leader: the entries up to this one are known to all.
+    /// From the leader: all lease holders have applied the entries up to this index.
     KnownToAll(u64),
 }
 
-/// Whether this node knows enough for something that is to be done: kept by the task that does it.
+/// Whether a task has verified that this node's metadata is current.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Freshness {
-    /// To be found out when something depends on it.
+    /// It is not verified. The next operation that depends on it checks the lease.
     #[default]
     Open,
-    /// It is being found out ([`MetadataInput::CatchUp`]): what there is to do waits.
+    /// Operations wait for the response to a [`MetadataInput::CatchUp`].
     Awaited,
-    /// It is enough for what has been waiting.
+    /// It is current for the operations that have waited.
     Enough,
 }

@@ -103,7 +103,7 @@ pub enum ReplicaInput {
 }
 
 /// Waits until a shard's mailbox has an input, or until the deadline in cluster time.
-pub async fn work_or_time(inbox: &Mailbox<ShardInput>, timer: &mut clock::Timer, deadline_ms: Option<u64>) {
+pub async fn wait_for_input(inbox: &Mailbox<ShardInput>, timer: &mut clock::Timer, deadline_ms: Option<u64>) {
     let mut ready = std::pin::pin!(poll_fn(|context| inbox.poll_ready(context)));
     match deadline_ms {
         None => ready.await,

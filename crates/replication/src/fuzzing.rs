@@ -9,6 +9,6 @@ use crate::wire::NodeMessage;
 /// # Panics
 /// If it cannot.
 pub fn cluster_note(bytes: &[u8]) {
-    let Ok(note) = NodeMessage::decode(&Bytes::copy_from_slice(bytes)) else { return };
-    assert!(NodeMessage::decode(&note.encode().concat().into()).is_ok(), "{note:?}");
+    let Ok(message) = NodeMessage::decode(&Bytes::copy_from_slice(bytes)) else { return };
+    assert!(NodeMessage::decode(&message.encode().concat().into()).is_ok(), "{message:?}");
 }

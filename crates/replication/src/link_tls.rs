@@ -1,7 +1,7 @@
-//! TLS on the links between nodes, if it is wanted. Both ends show a certificate of the cluster's authority.
+//! Optional mutual TLS between nodes. Both ends present a certificate from the cluster's CA.
 //!
-//! Names in certificates are not looked at: nodes move. Who has a certificate has to know the secret as well, and proves it for this very TLS session
-//! ([`Secret::bound_to`]), so an attacker who stands between two nodes can pass nothing on.
+//! Host names are not verified, because nodes can change their addresses. A peer must also prove that it knows the
+//! secret. The proof is bound to the TLS session ([`Secret::bound_to`]), so a man in the middle cannot relay it.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,9 +18,9 @@ use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{ClientConfig, ServerConfig};
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
-/// Files are read again when they were read longer ago: certificates are renewed while nodes run.
-const READ_AGAIN: Duration = Duration::from_secs(60);
-/// What the secret's proof is bound to, as RFC 5705 and 8446 name such a value.
+/// The files are reloaded after this time, so that certificates can be rotated without a restart.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
+/// The exporter label (RFC 5705 and 8446) for the channel binding.
 const LABEL: &[u8] = b"EXPORTER-warrenmq-link";
 
 /// The certificates of a node for inter-node connections.
@@ -81,50 +81,50 @@ impl LinkIdentity {
     }
 }
 
-/// What the two ends of a link need.
+/// The client and server configurations.
 #[derive(Clone)]
-struct Ends {
+struct Configs {
     connector: TlsConnector,
     acceptor: TlsAcceptor,
 }
 
-/// TLS as configured.
+/// The TLS files, and their contents with the time of the last load.
 pub(crate) struct Tls {
     files: LinkTls,
-    ends: Mutex<(Instant, Ends)>,
+    configs: Mutex<(Instant, Configs)>,
 }
 
 impl Tls {
     /// # Errors
-    /// What is wrong with which file.
+    /// The file and its problem.
     pub(crate) fn load(files: &LinkTls) -> Result<Self, String> {
-        Ok(Self { files: files.clone(), ends: Mutex::new((Instant::now(), read(files)?)) })
+        Ok(Self { files: files.clone(), configs: Mutex::new((Instant::now(), read(files)?)) })
     }
 
-    fn ends(&self) -> Ends {
-        let mut ends = self.ends.lock();
-        if ends.0.elapsed() > READ_AGAIN {
-            ends.0 = Instant::now();
+    fn configs(&self) -> Configs {
+        let mut configs = self.configs.lock();
+        if configs.0.elapsed() > RELOAD_INTERVAL {
+            configs.0 = Instant::now();
             match read(&self.files) {
-                Ok(new) => ends.1 = new,
+                Ok(new) => configs.1 = new,
                 Err(error) => {
                     tracing::error!("cannot reload the inter-node TLS certificates; keeping the previous ones: {error}")
                 }
             }
         }
-        ends.1.clone()
+        configs.1.clone()
     }
 
-    /// Puts TLS on a connection, and binds the secret to it.
+    /// Runs the TLS handshake, and binds the secret to the session.
     pub(crate) async fn wrap(
         &self,
         socket: TcpStream,
         role: Role,
         secret: &Secret,
     ) -> std::io::Result<(TlsStream<TcpStream>, Secret)> {
-        let Ends { connector, acceptor } = self.ends();
+        let Configs { connector, acceptor } = self.configs();
         let stream = match role {
-            // Nothing looks at the name.
+            // The name is not verified.
             Role::Connector => {
                 let name = ServerName::try_from("node").expect("the server name is valid");
                 TlsStream::from(connector.connect(name, socket).await?)
@@ -150,6 +150,6 @@ impl LinkTls {
     }
 }
 
-fn read(LinkTls { server, client }: &LinkTls) -> Result<Ends, String> {
-    Ok(Ends { connector: client.client_config()?.into(), acceptor: Arc::new(server.server_config()?).into() })
+fn read(LinkTls { server, client }: &LinkTls) -> Result<Configs, String> {
+    Ok(Configs { connector: client.client_config()?.into(), acceptor: Arc::new(server.server_config()?).into() })
 }

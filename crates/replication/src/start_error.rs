@@ -37,7 +37,7 @@ pub enum StartError {
     /// The durable exchanges, queues and bindings cannot be recovered.
     #[error(transparent)]
     Metadata(#[from] metadata::RecoveryError),
-    /// The first user cannot be made as configured.
+    /// The configuration of the default user is invalid.
     #[error("cannot create the default user from default_user, default_pass and default_permissions")]
     FirstUser(#[from] topology::auth::AuthError),
     /// A cluster member has lost data that it may have acknowledged.
@@ -51,15 +51,15 @@ pub enum StartError {
     /// This node cannot take part in its cluster.
     #[error("cluster error: {0}")]
     Cluster(#[from] cluster::ClusterError),
-    /// The node cannot be in its cluster as it is set up.
+    /// The cluster configuration is invalid.
     #[error("cluster configuration: {0}")]
     Links(String),
-    /// The address for other nodes cannot be had.
+    /// The inter-node listener cannot be bound.
     #[error("cannot listen on {address} for inter-node connections: {source}")]
     Listen {
-        /// As it is configured.
+        /// The configured address.
         address: std::net::SocketAddr,
-        /// What the system says.
+        /// The operating system's error.
         source: std::io::Error,
     },
     /// The system refused a thread.

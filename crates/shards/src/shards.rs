@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use durable::Store;
-use inboxes::{ClientInput, ShardInput, ShardSlot, work_or_time};
+use inboxes::{ClientInput, ShardInput, ShardSlot, wait_for_input};
 use metadata::Directory;
 use parking_lot::Mutex;
 use queue::{Batch, Op};
@@ -152,7 +152,7 @@ async fn run_memory_shard(shards: Arc<Shards>, slot: ShardSlot) {
     let (mut timer, mut yield_policy) = (clock::Timer::default(), YieldPolicy::default());
     loop {
         let deadline_ms = shard.lock().next_wake_up();
-        work_or_time(mailbox, &mut timer, deadline_ms).await;
+        wait_for_input(mailbox, &mut timer, deadline_ms).await;
         let load = shard.lock().take_turn(&shards, mailbox);
         yield_policy.pause(mailbox, load).await;
     }

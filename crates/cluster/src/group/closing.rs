@@ -63,7 +63,8 @@ impl Group {
         let knows = |voter: MemberId| {
             voter == self.me || raft.prs().get(voter.raw()).is_some_and(|it| it.committed_index >= self.configured_at())
         };
-        let is_settled = self.is_leader() && self.leading && self.hold.is_none() && !raft.has_pending_conf();
+        let is_settled =
+            self.is_leader() && self.leading && self.configuration_write.is_none() && !raft.has_pending_conf();
         (is_settled && !configuration.contains(member) && configuration.quorum(knows))
             .then(|| Removal { term: Term(self.term()), index: Index(self.committed()) })
     }

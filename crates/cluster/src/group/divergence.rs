@@ -85,11 +85,11 @@ impl Group {
     /// Moves a new candidacy to a random later term if this member may have been restored. Entries are compared by index and term, so it must
     /// not reuse a term of the history that it has forgotten. For Raft this is the same as a series of lost elections.
     pub(super) fn skip_terms(&mut self) {
-        let (term, ..) = self.last_soft;
+        let (term, ..) = self.last_raft_state;
         if self.raft.raft.state != StateRole::Candidate || self.term() == term || self.is_history_confirmed() {
             return;
         }
-        let skipped = self.draw() % MAX_SKIPPED_TERMS;
+        let skipped = self.next_random() % MAX_SKIPPED_TERMS;
         let (term, raft) = (self.term(), &mut self.raft.raft);
         raft.term += skipped;
         let is_request =

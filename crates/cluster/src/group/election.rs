@@ -1,4 +1,4 @@
-//! When a member stands for election, votes, hands over, and may trust its lease.
+//! Election timing, vote restrictions, lease renewal and leadership transfer.
 
 use std::time::Duration;
 
@@ -8,95 +8,96 @@ use raft::{
 };
 use storage::{Operation, SimRng};
 
-use super::{Group, Output, Stamp, admits, open::LONGEST_ELECTION, writes::Write};
+use super::{Group, Output, Stamp, is_running, open::LONGEST_ELECTION, writes::Write};
 use crate::{
     event::{Event, Fault},
     member::MemberId,
 };
 
-/// After a leader's link was closed, a member asks for votes again so often: the others may learn of it a little later.
-const CAMPAIGNS: u32 = 4;
-/// And after such a time, if the disk is quick.
-const CAMPAIGN_AGAIN: Duration = Duration::from_millis(60);
-/// Members ask one after the other, so far apart that the first one's votes are usually back.
+/// How often a member repeats its campaign after the leader has closed its connection. Other voters may notice that
+/// later.
+const CAMPAIGN_RETRIES: u32 = 4;
+/// The interval between those campaigns, without the disk latency.
+const CAMPAIGN_RETRY_INTERVAL: Duration = Duration::from_millis(60);
+/// The delay between the campaigns of two members. The first one usually has its votes by then.
 const STAGGER: Duration = Duration::from_millis(25);
 
-/// The first to stand after a leader's silence waits for so many ticks beyond the election timeout: the others may have heard of the leader
-/// a little later, and vote for nobody until then.
-const FIRST_TICKS: usize = 2;
-/// And each other for so many more.
-const NEXT_TICKS: usize = 2;
-/// Writes that an election takes, one after the other: the candidate's vote for itself, and the others' votes.
-const WRITES: u32 = 2;
+/// The first candidate waits this many ticks beyond the election timeout. Other voters may have received the last
+/// heartbeat later, and refuse to vote until their own timeout.
+const FIRST_CANDIDATE_TICKS: usize = 2;
+/// Each further candidate waits this many ticks longer.
+const TICKS_PER_RANK: usize = 2;
+/// The sequential writes in an election: the candidate's own vote, and then the other votes.
+const ELECTION_WRITES: u32 = 2;
 /// A follower cannot tell which entries the other members have, so it caches applied entries for this many election timeouts.
 /// If it is elected, it can then send the previous leader's last entries without reading the disk.
 const CACHE_ELECTION_TIMEOUTS: u32 = 3;
 
-/// A lease is prolonged so many times before it would run out: a lost answer does no harm.
-const BEATS: u32 = 4;
-/// A promise is longer by so many of the round trips that are measured: the answer to one heartbeat is on its way when the next one leaves.
+/// The renewals per lease duration. The lease survives a lost response.
+const RENEWALS_PER_LEASE: u32 = 4;
+/// A promise is extended by this many measured round trips, so that the lease outlasts the responses in flight.
 const ROUND_TRIPS: u32 = 4;
 
 impl Group {
-    /// Raft's clock goes on by one.
+    /// Advances Raft's logical clock by one tick.
     pub(crate) fn tick(&mut self, now: Duration, out: &mut Output) {
         if self.failed {
             return;
         }
         let log = self.log();
-        if !admits(&log) {
+        if !is_running(&log) {
             let error = log.stopped().expect("a stopped group accepts no input");
             return self.fail(Fault::Disk(error), out);
         }
         self.writes.retry(&log);
-        if self.is_leader() || self.may_stand() {
+        if self.is_leader() || self.may_campaign() {
             self.raft.tick();
         }
         self.after_raft();
         self.announce_log_end(out);
         self.watch_transfer();
-        self.remember_commit(now);
+        self.store_commit_index(now);
         if self.leader().is_some() {
             let period = self.config.election_timeout() * CACHE_ELECTION_TIMEOUTS;
-            self.raft.mut_store().cache.expire(self.handed, now, period);
+            self.raft.mut_store().cache.expire(self.emitted, now, period);
         }
     }
 
-    /// What is due at a time rather than at a tick.
+    /// Handles the deadlines that fall between ticks.
     pub(crate) fn poll(&mut self, now: Duration) {
         self.dirty |= self.lead_at.take_if(|at| *at <= now).is_some();
         let Some(_) = self.campaign_at.take_if(|at| *at <= now) else { return };
         if self.failed || self.leader().is_some() || !self.raft.raft.promotable() {
             return;
         }
-        if now < self.deaf_until {
-            self.campaign_at = Some(self.deaf_until);
+        if now < self.no_votes_until {
+            self.campaign_at = Some(self.no_votes_until);
             return;
         }
-        let again = now + self.config.scaled(CAMPAIGN_AGAIN) + self.disk.delay() * WRITES;
-        if !self.may_stand() {
-            self.campaign_at = Some(again);
+        let retry_at = now + self.config.scaled(CAMPAIGN_RETRY_INTERVAL) + self.disk.delay() * ELECTION_WRITES;
+        if !self.may_campaign() {
+            self.campaign_at = Some(retry_at);
             return;
         }
-        // Fails only where it is no use.
+        // An error means that this member cannot campaign now.
         let _ = self.raft.campaign();
         self.after_raft();
         if let Some(left) = self.campaigns_left.checked_sub(1) {
             self.campaigns_left = left;
-            self.campaign_at = Some(again);
+            self.campaign_at = Some(retry_at);
         }
     }
 
-    /// Whether raft can be a candidate. A sole voter is elected at once, which raft allows only when all that it has is on disk; and it looks for
-    /// changes of members in entries that are not there any more while a snapshot takes their place.
-    fn may_stand(&self) -> bool {
+    /// Whether it is safe to campaign. A sole voter wins at once, which `raft` allows only if its whole log is on disk.
+    /// A campaign also searches the log for configuration changes, which fails while a snapshot replaces the log.
+    fn may_campaign(&self) -> bool {
         !(self.writes.has_snapshot() || self.is_sole_voter() && self.writes.has_entries())
     }
 
     /// When [`Group::poll`] is due.
     pub(crate) fn deadline(&self) -> Option<Duration> {
-        let beat = self.needs_beats().then_some(self.beat_at);
-        [self.campaign_at, self.lead_at, beat].into_iter().flatten().min()
+        let renewal = self.needs_lease_renewal().then_some(self.renew_lease_at);
+        [self.campaign_at, self.lead_at, renewal].into_iter().flatten().min()
     }
 
     pub(super) fn is_sole_voter(&self) -> bool {
@@ -104,7 +105,7 @@ impl Group {
         configuration.voters == [self.me] && !configuration.is_joint()
     }
 
-    /// The other side closed its link, or the link was given up (`closed_by_peer` is false).
+    /// Handles the end of the connection to a peer.
     pub(crate) fn link_down(&mut self, peer: MemberId, closed_by_peer: bool, now: Duration) {
         self.lease.forget(peer);
         if self.failed {
@@ -113,12 +114,12 @@ impl Group {
         self.raft.report_unreachable(peer.raw());
         let raft = &mut self.raft.raft;
         if closed_by_peer && raft.state == StateRole::Follower && raft.leader_id == peer.raw() {
-            // The process is gone, or something between the two has broken the link. Another is elected at once, and begins when nobody is bound
-            // to this one any more.
+            // The leader has probably died, so the election starts at once. The winner still waits until all promises
+            // to that leader have expired.
             let term = raft.term;
             raft.become_follower(term, INVALID_ID);
             if raft.promotable() {
-                self.campaigns_left = CAMPAIGNS;
+                self.campaigns_left = CAMPAIGN_RETRIES;
                 self.campaign_at = Some(now + self.stagger(peer));
             }
         }
@@ -127,12 +128,13 @@ impl Group {
 
     fn stagger(&mut self, dead: MemberId) -> Duration {
         let rank = self.rank(Some(dead));
-        // The candidate that was first remembers its own vote on disk before it asks for others.
+        // The preceding candidate syncs its own vote before it requests the others.
         let apart = self.config.scaled(STAGGER) + self.disk.delay();
-        apart * u32::try_from(rank).unwrap_or(0) + Duration::from_micros(self.draw() % 3000)
+        apart * u32::try_from(rank).unwrap_or(0) + Duration::from_micros(self.next_random() % 3000)
     }
 
-    /// This member's place among those who may follow a leader. The first is who should lead then, so that nothing has to be moved afterwards.
+    /// This member's position among the successors of `leader`. The preferred leader is first, so that no leadership
+    /// transfer has to follow.
     fn rank(&self, leader: Option<MemberId>) -> usize {
         let voters = &self.configuration().voters;
         let first = self.preferred_leader(|voter| Some(voter) != leader);
@@ -141,35 +143,35 @@ impl Group {
         (place(Some(self.me)) + left.len() - place(first)) % left.len().max(1)
     }
 
-    pub(super) fn draw(&mut self) -> u64 {
-        self.draws += 1;
-        let mixed = self.config.seed ^ self.me.raw().rotate_left(32) ^ (u64::from(self.id.0) << 48) ^ self.draws;
+    pub(super) fn next_random(&mut self) -> u64 {
+        self.random_count += 1;
+        let mixed = self.config.seed ^ self.me.raw().rotate_left(32) ^ (u64::from(self.id.0) << 48) ^ self.random_count;
         SimRng::new(mixed).next_u64()
     }
 
-    /// How long this member waits for a silent leader. Members stand one after the other: by chance two would at times stand at once, and
-    /// both wait again. Who has voted waits until the votes can be on disk.
+    /// Sets the election timeout by rank, because random timeouts sometimes cause a split vote. A member that has voted
+    /// also allows for the time to sync the votes.
     pub(super) fn set_election_timeout(&mut self) {
         let least = self.config.election_ticks as usize;
-        let patience = (least + FIRST_TICKS + NEXT_TICKS * self.rank(self.leader())).min(2 * least - 1);
+        let timeout = (least + FIRST_CANDIDATE_TICKS + TICKS_PER_RANK * self.rank(self.leader())).min(2 * least - 1);
         let is_voting = self.leader().is_none() && self.raft.raft.vote != INVALID_ID;
-        let writes = if is_voting { self.disk.delay() * WRITES } else { Duration::ZERO };
+        let writes = if is_voting { self.disk.delay() * ELECTION_WRITES } else { Duration::ZERO };
         let ticks = writes.as_micros().div_ceil(self.config.tick.as_micros().max(1));
         let ticks = usize::try_from(ticks).unwrap_or(usize::MAX);
-        self.election_timeout = patience.saturating_add(ticks).min(least * LONGEST_ELECTION - 1);
+        self.election_timeout = timeout.saturating_add(ticks).min(least * LONGEST_ELECTION - 1);
     }
 
     // ---- votes --------------------------------------------------------------------------------------------------------
 
     /// Whether a request for a vote may be answered. On a tombstone, the log is empty and any candidate would look current.
     pub(super) fn may_vote(&self, request: &Message, now: Duration) -> bool {
-        (now >= self.deaf_until || request.context == CAMPAIGN_TRANSFER)
+        (now >= self.no_votes_until || request.context == CAMPAIGN_TRANSFER)
             && !self.is_of_other_history(request)
             && self.removal_index().is_none()
     }
 
-    /// Whether a request to take over is the present leader's.
-    pub(super) fn may_take_over(&self, request: &Message) -> bool {
+    /// Whether a `MsgTimeoutNow` is from the current leader, and this member is able to campaign.
+    pub(super) fn accepts_transfer(&self, request: &Message) -> bool {
         let raft = &self.raft.raft;
         request.term == raft.term
             && raft.leader_id == request.from
@@ -179,30 +181,31 @@ impl Group {
 
     // ---- the lease ----------------------------------------------------------------------------------------------------
 
-    /// An answered heartbeat prolongs the lease. Whether that was all it was for.
-    pub(super) fn lease_heard(&mut self, answer: &Message, now: Duration) -> bool {
-        let stamp = Stamp::decode(&answer.context, now);
-        if let (Some(peer), Some(stamp)) = (MemberId::from_raw(answer.from), stamp) {
+    /// Extends the lease with a heartbeat response. Returns `true` if it answers a lease heartbeat, which Raft need not
+    /// see.
+    pub(super) fn extend_lease(&mut self, response: &Message, now: Duration) -> bool {
+        let stamp = Stamp::decode(&response.context, now);
+        if let (Some(peer), Some(stamp)) = (MemberId::from_raw(response.from), stamp) {
             self.lease.heard(peer, stamp);
         }
-        stamp.is_some_and(|stamp| stamp.is_beat)
+        stamp.is_some_and(|stamp| stamp.is_renewal)
     }
 
-    /// How long followers are to be bound: longer where answers take long, or the lease would run out again and again.
+    /// The duration of the promise that this leader requests. It grows with the round-trip time.
     fn promise(&self) -> Duration {
         let longest = self.config.longest_promise().min(Stamp::MAX_PROMISE);
         (self.config.promise + self.lease.round_trip() * ROUND_TRIPS).min(longest)
     }
 
-    /// Prolongs the lease when it is time. Raft's own heartbeats come too seldom for that, and cost more.
-    pub(crate) fn beat(&mut self, now: Duration, out: &mut Output) {
-        let interval = self.promise() / BEATS;
-        // Those of all groups go together: one that is due soon does not wait.
-        if !self.needs_beats() || now + interval / 2 < self.beat_at {
+    /// Sends lease heartbeats if they are due. Raft's own heartbeats are too infrequent and cost more.
+    pub(crate) fn renew_lease(&mut self, now: Duration, out: &mut Output) {
+        let interval = self.promise() / RENEWALS_PER_LEASE;
+        // A renewal that is almost due is sent early, so that all groups share one frame.
+        if !self.needs_lease_renewal() || now + interval / 2 < self.renew_lease_at {
             return;
         }
-        self.beat_at = now + interval;
-        let stamp = Stamp { sent: now, promise: self.promise(), is_beat: true };
+        self.renew_lease_at = now + interval;
+        let stamp = Stamp { sent: now, promise: self.promise(), is_renewal: true };
         let (configuration, raft) = (self.configuration(), &self.raft.raft);
         let mut voters = [&configuration.voters[..], &configuration.outgoing[..]].concat();
         voters.sort_unstable();
@@ -211,7 +214,7 @@ impl Group {
             let mut message = Message::default();
             message.set_msg_type(MessageType::MsgHeartbeat);
             (message.from, message.to, message.term) = (self.me.raw(), voter.raw(), raft.term);
-            // No more than it has.
+            // A follower's commit index must not exceed its match index.
             message.commit = self.matched(voter).unwrap_or(0).min(raft.raft_log.committed);
             message.context = stamp.encode().to_vec().into();
             message
@@ -219,45 +222,46 @@ impl Group {
         out.messages.extend(messages);
     }
 
-    /// It has a lease that ends if nobody answers.
-    fn needs_beats(&self) -> bool {
+    /// Whether this member has a lease that depends on other voters.
+    fn needs_lease_renewal(&self) -> bool {
         self.is_leader() && !self.is_sole_voter() && !self.transferring
     }
 
-    /// What raft's heartbeats carry.
+    /// The context for Raft's own heartbeats.
     pub(super) fn stamp(&self, now: Duration) -> Stamp {
-        Stamp { sent: now, promise: self.promise(), is_beat: false }
+        Stamp { sent: now, promise: self.promise(), is_renewal: false }
     }
 
-    /// Before raft sees a message: whether it frees this member from what it has promised, or says what another has.
+    /// Releases this member's promise in a leadership transfer, or records the promise in a vote. It must precede
+    /// Raft's step.
     pub(super) fn note_promises(&mut self, message: &mut Message, now: Duration) {
         match message.get_msg_type() {
-            // The leader has given its lease up before it asked for this.
-            MessageType::MsgTimeoutNow => self.bound_until = Duration::ZERO,
+            // The leader gave up its lease before it started the transfer.
+            MessageType::MsgTimeoutNow => self.promised_until = Duration::ZERO,
             MessageType::MsgRequestVote if message.context == CAMPAIGN_TRANSFER && message.term > self.term() => {
-                self.bound_until = Duration::ZERO;
+                self.promised_until = Duration::ZERO;
             }
             MessageType::MsgRequestVoteResponse if !message.reject && message.commit_term == 0 => {
                 let bound = Duration::from_micros(std::mem::take(&mut message.commit));
                 if message.term == self.term() && self.raft.raft.state == StateRole::Candidate {
-                    let bound_until = now + bound.min(self.config.longest_promise());
-                    self.voters_bound_until = self.voters_bound_until.max(bound_until);
+                    let promised_until = now + bound.min(self.config.longest_promise());
+                    self.voters_promised_until = self.voters_promised_until.max(promised_until);
                 }
             }
             _ => {}
         }
     }
 
-    /// A vote says for how long the voter is bound to another leader. Raft has no use for a commit index without a term, nor has an earlier
-    /// release.
+    /// Adds the remaining time of this member's promise to a vote, in the `commit` field. Raft and earlier releases
+    /// ignore that field if `commit_term` is 0.
     pub(super) fn add_promise(&self, message: &mut Message, now: Duration) {
         if message.get_msg_type() == MessageType::MsgRequestVoteResponse && !message.reject {
-            let bound = self.bound_until.saturating_sub(now);
+            let bound = self.promised_until.saturating_sub(now);
             message.commit = u64::try_from(bound.as_micros()).unwrap_or(0);
         }
     }
 
-    pub(super) fn tell_lease(&mut self, now: Duration, out: &mut Output) {
+    pub(super) fn publish_lease(&mut self, now: Duration, out: &mut Output) {
         let until = if self.leading && !self.transferring {
             self.lease.until(self.me, &self.raft.raft.store().hard.configuration, now)
         } else {
@@ -275,38 +279,40 @@ impl Group {
         if self.leading && !self.transferring { self.lease_until } else { Duration::ZERO }
     }
 
-    /// As leader no more: what it had of a lease binds it like a promise.
+    /// Ends the lease of a leader that steps down. The remaining time becomes its own promise.
     pub(super) fn give_up_lease(&mut self, now: Duration) {
-        self.bound_until = self.bound_until.max(self.lease_until().min(now + self.config.longest_promise()));
+        self.promised_until = self.promised_until.max(self.lease_until().min(now + self.config.longest_promise()));
         self.lease_term.set(Duration::ZERO);
     }
 
-    // ---- handing over -------------------------------------------------------------------------------------------------
+    // ---- leadership transfer
+    // ------------------------------------------------------------------------------------------
 
-    /// The voter that knows most, among those that may lead.
+    /// The eligible voter with the highest match index.
     pub(crate) fn transferee(&self, may_lead: impl Fn(MemberId) -> bool) -> Option<MemberId> {
         let progress = |member: MemberId| self.raft.raft.prs().get(member.raw());
         let others = self.configuration().voters.iter().copied().filter(|voter| *voter != self.me && may_lead(*voter));
         others
-            .filter(|voter| self.is_near(*voter))
+            .filter(|voter| self.is_replicating(*voter))
             .max_by_key(|voter| (progress(*voter).map_or(0, |it| it.matched), std::cmp::Reverse(*voter)))
     }
 
-    /// Whether a member follows. One whose link was reset is probed until there is something to send, though it may have all.
-    fn is_near(&self, member: MemberId) -> bool {
+    /// Whether a follower is replicating or has the whole log. After a reconnect, it stays in the probe state until the
+    /// next append.
+    fn is_replicating(&self, member: MemberId) -> bool {
         let progress = self.raft.raft.prs().get(member.raw());
         progress.is_some_and(|it| it.state == ProgressState::Replicate || it.matched == self.last())
     }
 
-    /// Asks another to take over. Until that has happened, or has come to nothing, this leader takes no proposals and has no
-    /// lease. False if it cannot be asked.
+    /// Starts a leadership transfer, and returns whether it did. The leader has no lease and refuses proposals until
+    /// the transfer ends.
     pub(crate) fn transfer(&mut self, to: MemberId) -> bool {
-        // Who does not lead yet may not ask: an earlier leader may have a lease.
+        // A transfer releases all promises. Until `leading` is set, the previous leader may still rely on them.
         if !self.is_leader()
             || !self.leading
             || self.transferring
             || to == self.me
-            || !self.is_near(to)
+            || !self.is_replicating(to)
             || !self.configuration().voters.contains(&to)
         {
             return false;
@@ -321,8 +327,8 @@ impl Group {
         self.transferring
     }
 
-    /// A transfer that came to nothing: a request that has left may still arrive, and let another be elected against all
-    /// patience. So the node that asked leads no longer in this term.
+    /// Ends a transfer that has timed out. A delayed `MsgTimeoutNow` could still elect its recipient regardless of
+    /// promises, so a leader that has sent one steps down.
     fn watch_transfer(&mut self) {
         if !self.transferring || self.raft.raft.lead_transferee.is_some() || !self.is_leader() {
             return;
@@ -335,11 +341,11 @@ impl Group {
         self.after_raft();
     }
 
-    /// Now and then an idle group's commit index goes to disk, so that a start need not wait for a leader to know it.
-    fn remember_commit(&mut self, now: Duration) {
+    /// Periodically stores an idle group's commit index, so that a restarted member can apply its log without a leader.
+    fn store_commit_index(&mut self, now: Duration) {
         self.ticks_since_commit += 1;
-        let news = self.committed() > self.commit_written;
-        if !news || self.ticks_since_commit < self.config.election_ticks || !self.writes.is_empty() {
+        let has_advanced = self.committed() > self.commit_written;
+        if !has_advanced || self.ticks_since_commit < self.config.election_ticks || !self.writes.is_empty() {
             return;
         }
         self.ticks_since_commit = 0;

@@ -6,8 +6,8 @@
 //! | 8 | term |
 //! | 8 | vote: a member, or 0 |
 //! | 8 | commit index |
-//! | 8 | index of the entry that made the configuration |
-//! | .. | configuration: voters, learners, outgoing, next learners, each a count (u8) and so many members (u64) |
+//! | 8 | index of the entry that created the configuration |
+//! | .. | configuration: voters, learners, outgoing, next learners, each a count (u8) and that many members (u64) |
 
 use bytes::Bytes;
 
@@ -18,14 +18,14 @@ use crate::{
 
 const VERSION: u8 = 1;
 
-/// The record.
+/// Raft's persistent state, with the configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct HardState {
     pub(crate) term: u64,
     pub(crate) vote: u64,
     /// It can be stale, because it is written lazily.
     pub(crate) commit: u64,
-    /// The entry that made the configuration; changes up to it are contained.
+    /// The index of the last configuration change that `configuration` includes.
     pub(crate) configured_at: u64,
     pub(crate) configuration: Configuration,
 }
@@ -62,7 +62,7 @@ impl HardState {
     }
 }
 
-/// For the fuzzer: reads a hard state record and a change of members.
+/// The fuzz target for hard state records and configuration changes.
 #[doc(hidden)]
 pub fn fuzz_records(bytes: &[u8]) {
     if let Ok(state) = HardState::decode(bytes) {

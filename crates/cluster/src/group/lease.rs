@@ -1,21 +1,21 @@
-//! The leader's lease: until when nobody else can lead.
+//! The leader lease: the time during which no other leader can act.
 //!
-//! A heartbeat carries the leader's clock and asks for a *promise*: for so long the follower sees to it that no other leader does
-//! anything. The answer brings both back, so from the moment that a quorum's answered heartbeats were *sent* the leader is alone for
-//! that long. The promise binds whatever becomes of the link: that it closed says nothing of the other end, which may be
-//! open and silent, and that a new one is refused says nothing of the process behind it.
+//! A heartbeat carries the leader's clock and requests a *promise*: the follower lets no other leader act for that
+//! long. The response echoes both. The lease therefore starts when the heartbeats that a quorum has answered were
+//! *sent*. A promise outlives its connection, because a closed or refused connection does not prove that the leader has
+//! stopped.
 //!
-//! A follower whose link was closed elects another at once all the same. A member that votes says for how long it is still bound, and
-//! the new leader begins its work when that is over. So the promise runs out while votes and first entries are on their way, and
-//! costs a failover little. Who heard nothing for an election timeout is bound to nobody any more.
+//! A follower still starts an election as soon as its leader closes the connection. Each vote carries the remaining
+//! time of the voter's promise, and the new leader waits for it. That wait overlaps with the election and the first
+//! commit. No promise lasts longer than the election timeout.
 //!
-//! Four things could break this, and are seen to:
+//! Four cases need further rules:
 //!
-//! - a leader that asks another to take over gives its lease up first, so nobody is bound to it; if that comes to nothing it steps
-//!   down, since the request may still be on its way. Only who has begun its work may ask: before, an earlier leader may have a lease;
-//! - a member that restarts no longer knows what it promised, so it does not vote during its first election timeout;
-//! - a leader that steps down and votes is bound by its own lease;
-//! - members of an earlier release promise nothing beyond the life of a link, so a closed one ends what they said.
+//! - A leader gives up its lease before a leadership transfer, which releases the promises. If the transfer fails, it steps
+//!   down, because the request may still be in flight. It starts no transfer while its predecessor may have a lease.
+//! - A restarted member has forgotten its promise, so it does not vote during its first election timeout.
+//! - A leader that steps down treats the rest of its lease as its own promise.
+//! - The promise of a member of an earlier release ends with its connection.
 
 use std::{
     collections::BTreeMap,
@@ -79,7 +79,7 @@ pub(crate) struct Stamp {
     /// How long a node that answers is bound. Whole milliseconds.
     pub(crate) promise: Duration,
     /// It is for the lease alone: raft need not hear the answer.
-    pub(crate) is_beat: bool,
+    pub(crate) is_renewal: bool,
 }
 
 impl Stamp {
@@ -89,7 +89,7 @@ impl Stamp {
     pub(crate) fn encode(self) -> [u8; 8] {
         let promise = self.promise.min(Self::MAX_PROMISE).as_millis() as u64;
         let clock = micros(self.sent) & ((1 << CLOCK_BITS) - 1);
-        (clock | promise << CLOCK_BITS | u64::from(self.is_beat) << (CLOCK_BITS + PROMISE_BITS)).to_le_bytes()
+        (clock | promise << CLOCK_BITS | u64::from(self.is_renewal) << (CLOCK_BITS + PROMISE_BITS)).to_le_bytes()
     }
 
     /// What the leader finds in an answer; `now` tells what its clock had beyond its bits. `None` if this was never sent.
@@ -99,7 +99,7 @@ impl Stamp {
         Some(Stamp {
             sent: now.checked_sub(Duration::from_micros(age))?,
             promise: Stamp::promise_in(bytes),
-            is_beat: bits >> (CLOCK_BITS + PROMISE_BITS) != 0,
+            is_renewal: bits >> (CLOCK_BITS + PROMISE_BITS) != 0,
         })
     }
 
@@ -192,7 +192,7 @@ mod tests {
 
     /// Answered a heartbeat of that time, which asked for a tenth of a second.
     fn stamp(sent: u64) -> Stamp {
-        Stamp { sent: ms(sent), promise: ms(100), is_beat: true }
+        Stamp { sent: ms(sent), promise: ms(100), is_renewal: true }
     }
 
     #[test]
@@ -231,12 +231,12 @@ mod tests {
     #[test]
     fn a_stamp_comes_back_as_it_was_also_when_the_clock_has_more_bits() {
         for sent in [0, 5_000_000, (1 << CLOCK_BITS) - 3, (1 << CLOCK_BITS) + 9].map(Duration::from_micros) {
-            let stamp = Stamp { sent, promise: ms(450), is_beat: sent > ms(1) };
+            let stamp = Stamp { sent, promise: ms(450), is_renewal: sent > ms(1) };
             assert_eq!(Stamp::decode(&stamp.encode(), sent + ms(3)), Some(stamp));
         }
         // What an earlier release sends is its clock alone.
         let earlier = Stamp::decode(&7_000_000u64.to_le_bytes(), ms(7001));
-        assert_eq!(earlier, Some(Stamp { sent: ms(7000), promise: Duration::ZERO, is_beat: false }));
+        assert_eq!(earlier, Some(Stamp { sent: ms(7000), promise: Duration::ZERO, is_renewal: false }));
         assert_eq!(Stamp::decode(&8_000_000u64.to_le_bytes(), ms(7001)), None, "from the future");
     }
 

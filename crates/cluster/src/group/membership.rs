@@ -40,7 +40,8 @@ impl Group {
     /// A change needs a majority of the new voters to complete, and blocks the group until then. It is therefore proposed only if
     /// `is_reachable` holds for that majority and for every learner that it promotes.
     pub(crate) fn reconcile(&mut self, is_reachable: impl Fn(MemberId) -> bool) {
-        if !self.is_leader() || !self.leading || self.hold.is_some() || self.raft.raft.has_pending_conf() {
+        if !self.is_leader() || !self.leading || self.configuration_write.is_some() || self.raft.raft.has_pending_conf()
+        {
             return;
         }
         if self.configuration().is_joint() {

@@ -1,8 +1,8 @@
-//! One Raft group's member on this node: the consensus core of the crate `raft`, its log on this node's disk, and all that the
-//! core leaves to its user: when messages may leave, what is handed out when, who may vote, and how long a leader may deliver.
+//! This node's member of one Raft group. It connects the `raft` crate to the write-ahead log, and adds write ordering,
+//! vote restrictions and the leader lease. The *application* is the replicated state machine.
 //!
-//! A group never waits. Inputs change its state; [`Group::turn`] then gives writes to the log, and messages and events to the
-//! caller. What is written while the log syncs is the next turn.
+//! A group never blocks. Inputs change its state. [`Group::turn`] then submits writes to the log, and returns messages
+//! and events. Input that arrives during a sync forms the next turn.
 
 mod cache;
 mod closing;
@@ -58,7 +58,7 @@ use membership::Desired;
 use replica_log::ReplicaLog;
 use writes::Writes;
 
-/// What a turn brings.
+/// The outputs of a turn.
 #[derive(Default)]
 pub(crate) struct Output {
     pub(crate) messages: Vec<Message>,
@@ -66,94 +66,105 @@ pub(crate) struct Output {
     pub(crate) fetches: Vec<Fetch>,
 }
 
-/// What a member has done since its node started, for metrics.
+/// A member's metrics since its node started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GroupCounts {
-    /// Times that it stood for election.
+    /// Elections in which it was a candidate.
     pub elections: u64,
-    /// Times that it asked the others whether it should.
+    /// Pre-vote rounds that it started.
     pub pre_votes: u64,
-    /// Messages with entries that came from a leader.
+    /// Append requests from a leader.
     pub appends_received: u64,
-    /// Of these, those without an entry.
+    /// Those append requests that had no entry.
     pub empty_appends_received: u64,
-    /// As leader: answers of members that have taken what they were sent.
+    /// Successful append responses from followers.
     pub appends_taken: u64,
-    /// And of those that have not.
+    /// Append responses that were rejections.
     pub appends_refused: u64,
     /// Messages to other members.
     pub messages_sent: u64,
-    /// States that came from a leader in place of entries.
+    /// Snapshots that it installed from a leader.
     pub snapshots_installed: u64,
-    /// Times that a term or a vote was written.
+    /// Writes of a new term or vote.
     pub terms_written: u64,
 }
 
-/// The member.
+/// A member of a Raft group.
 ///
 /// Invariants:
-/// - `handed` never falls, and is never beyond what is on disk here and committed;
-/// - a message of raft's turn `n` that promises something leaves after all writes up to turn `n` are on disk;
-/// - proposals are made here only while this member leads: raft never forwards one.
+/// - `emitted` never decreases. It covers only entries that are committed and on the local disk.
+/// - A vote or an acknowledgement is sent only after the writes of its `Ready` and all earlier ones are on disk.
+/// - Only the leader accepts proposals. Raft never forwards one.
 pub(crate) struct Group {
     id: GroupId,
     me: MemberId,
     config: Arc<Config>,
+    /// The write latency of the node's disk, which extends election timeouts.
     disk: Arc<Disk>,
     raft: RawNode<ReplicaLog>,
     writes: Writes,
-    /// Committed, not handed out yet; with their places.
+    /// The committed entries after `emitted`, with their locations on disk.
     pending: VecDeque<(RaftEntry, Location)>,
-    /// The write that has to be on disk before anything more is handed out: a new configuration.
-    hold: Option<u64>,
-    /// Handed out up to here.
-    handed: u64,
-    /// As leader: the first entry of the term. When it is handed out, the user may lead.
+    /// The ID of the write that stores a new configuration. No later entry is emitted until it is on disk.
+    configuration_write: Option<u64>,
+    /// The last index that was passed to the application.
+    emitted: u64,
+    /// The first entry of a new leader's term. [`Event::Leading`] waits until it is emitted.
     lead_from: Option<u64>,
-    /// And not before: until then those who voted are bound to an earlier leader.
+    /// When the voters' promises to the previous leader expire. [`Event::Leading`] also waits for that.
     lead_at: Option<Duration>,
-    /// The user was told that it leads.
+    /// [`Event::Leading`] was emitted in this term. The member becomes the Raft leader earlier.
     leading: bool,
-    /// What the user was told last of another's leadership.
-    told: Option<(u64, Option<MemberId>)>,
+    /// The term and the leader in the last [`Event::Following`]. `None` on a leader.
+    reported_leader: Option<(u64, Option<MemberId>)>,
+    /// The promises that followers have made to this leader.
     lease: Lease,
+    /// When the lease expires, as computed in the last turn.
     lease_until: Duration,
-    /// The same, for the user.
+    /// Shares `lease_until` with the application. Each term has its own.
     lease_term: LeaseTerm,
-    /// When the lease is to be prolonged.
-    beat_at: Duration,
-    /// Until when this member is bound to a leader: no other may do anything.
-    bound_until: Duration,
-    /// As candidate: until when those who voted are.
-    voters_bound_until: Duration,
-    /// A request to take over has left in this term.
+    /// When the leader sends its next lease heartbeats.
+    renew_lease_at: Duration,
+    /// This member has promised a leader that no other leader acts before this time.
+    promised_until: Duration,
+    /// On a candidate, the latest `promised_until` among the members that voted for it.
+    voters_promised_until: Duration,
+    /// This leader has sent `MsgTimeoutNow` in its term, so it must step down even if the transfer times out.
     timeout_now_sent: bool,
-    /// Was asked to hand over.
+    /// A leadership transfer is in progress. The leader has no lease and refuses proposals.
     transferring: bool,
-    /// No votes before: it may have promised a leader, before it was restarted, to elect no other.
-    deaf_until: Duration,
-    /// To stand for election then, because the leader's link was closed; and how many more times.
+    /// A restarted member has forgotten its promise. Before this time, it votes only in a leadership transfer.
+    no_votes_until: Duration,
+    /// When to campaign ahead of the election timeout, for example because the leader has closed its connection.
     campaign_at: Option<Duration>,
+    /// How often that campaign is repeated if no leader emerges.
     campaigns_left: u32,
-    /// Counts what was drawn, so that each draw differs and yet follows from the seed.
-    draws: u64,
-    last_soft: (u64, StateRole, u64, u64),
+    /// The count of random numbers so far. With the seed, it determines the next one.
+    random_count: u64,
+    /// The term, role, leader and vote after the last call into Raft, to detect a change.
+    last_raft_state: (u64, StateRole, u64, u64),
     counts: GroupCounts,
+    /// In ticks. It replaces Raft's randomized timeout.
     election_timeout: usize,
-    /// The commit index that is on disk, or on its way there.
+    /// The commit index in the last hard state that was submitted to the log.
     commit_written: u64,
+    /// The ticks since the last periodic write of the commit index.
     ticks_since_commit: u32,
-    /// Who should be in the group, if somebody said so.
+    /// The configuration that the leader works towards, once the application has set one.
     desired: Option<Desired>,
     /// The voter that should lead, if one was set.
     assigned_leader: Option<MemberId>,
+    /// The entries that an earlier incarnation wrote, until a leader has committed them or sent a snapshot.
     inherited: Option<Inherited>,
     /// Set while this member restricts its first election.
     first_election: Option<FirstElection>,
+    /// Delays the replacement of those entries until the application has saved them.
     superseded: superseded::Superseded,
     /// Where the terms began that were elected while a member was absent, oldest first.
     term_starts: Vec<TermStart>,
+    /// The group needs a turn.
     dirty: bool,
+    /// The group has emitted [`Event::Failed`], and no longer takes part in Raft.
     failed: bool,
 }
 
@@ -166,7 +177,7 @@ impl Group {
         self.raft.raft.state == StateRole::Leader && !self.failed
     }
 
-    /// The user leads.
+    /// Whether the application may act as the leader.
     pub(crate) fn is_leading(&self) -> bool {
         self.leading
     }
@@ -191,8 +202,8 @@ impl Group {
         self.raft.raft.store().compacted().0
     }
 
-    pub(crate) fn handed(&self) -> u64 {
-        self.handed
+    pub(crate) fn emitted(&self) -> u64 {
+        self.emitted
     }
 
     pub(crate) fn applied(&self) -> u64 {
@@ -211,7 +222,7 @@ impl Group {
         self.counts
     }
 
-    /// How late the disk is with the oldest write.
+    /// How long the oldest write is overdue.
     pub(crate) fn write_late_by(&self, now: Duration) -> Duration {
         self.writes.late_by(now)
     }
@@ -220,18 +231,19 @@ impl Group {
         self.writes.len()
     }
 
-    /// The disk is full.
+    /// Whether a write waits for disk space.
     pub(crate) fn is_blocked(&self) -> bool {
         self.writes.is_blocked()
     }
 
-    /// How far the other members of the group are known to be, on a leader.
+    /// A member's match index. It is meaningful only on a leader.
     pub(crate) fn matched(&self, member: MemberId) -> Option<u64> {
         self.raft.raft.prs().get(member.raw()).map(|progress| progress.matched)
     }
 
-    /// Up to where all other members surely have the log. A follower may have to send them what its leader had no time for.
-    fn known_to_others(&self) -> u64 {
+    /// The lowest match index of the other members. A follower assumes 0, because it may have to send them any entry
+    /// after an election.
+    fn lowest_match_index(&self) -> u64 {
         let members = self.configuration().members();
         let others = members.into_iter().filter(|member| *member != self.me);
         let matched = |member| if self.is_leader() { self.matched(member).unwrap_or(0) } else { 0 };
@@ -249,7 +261,7 @@ impl Group {
 
     // ---- inputs -------------------------------------------------------------------------------------------------------
 
-    /// Takes a payload for the next turn.
+    /// Proposes an entry. The next turn writes and replicates it.
     pub(crate) fn propose(&mut self, payload: Payload) -> Result<Proposed, ProposeError> {
         if !self.is_leader() || !self.leading {
             return Err(ProposeError::NotLeader);
@@ -277,12 +289,12 @@ impl Group {
         }
     }
 
-    /// Proposes a change of members.
+    /// Proposes a configuration change.
     pub(crate) fn change_members(&mut self, change: &ConfigurationChange) -> Result<Proposed, ProposeError> {
         if !self.is_leader() || !self.leading {
             return Err(ProposeError::NotLeader);
         }
-        if self.raft.raft.has_pending_conf() || self.hold.is_some() {
+        if self.raft.raft.has_pending_conf() || self.configuration_write.is_some() {
             return Err(ProposeError::ChangePending);
         }
         if self.configuration().is_joint() != change.0.is_empty() || change.0.len() > crate::member::MAX_MEMBERS {
@@ -296,7 +308,7 @@ impl Group {
         self.proposed(proposed)
     }
 
-    /// A message of an authenticated peer.
+    /// Handles a message from an authenticated peer.
     pub(crate) fn receive(&mut self, mut message: Message, now: Duration, out: &mut Output) {
         if self.failed {
             return;
@@ -328,27 +340,27 @@ impl Group {
             MessageType::MsgAppendResponse if message.reject => self.counts.appends_refused += 1,
             MessageType::MsgAppendResponse => self.counts.appends_taken += 1,
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote if !self.may_vote(&message, now) => return,
-            MessageType::MsgTimeoutNow if !self.may_take_over(&message) => return,
+            MessageType::MsgTimeoutNow if !self.accepts_transfer(&message) => return,
             _ => {}
         }
         let is_answer = kind == MessageType::MsgHeartbeatResponse && message.term == self.term() && self.is_leader();
-        if is_answer && self.lease_heard(&message, now) {
+        if is_answer && self.extend_lease(&message, now) {
             self.dirty = true;
             return;
         }
         self.note_promises(&mut message, now);
         let heartbeat =
             (kind == MessageType::MsgHeartbeat).then(|| (message.from, Stamp::promise_in(&message.context)));
-        // While later entries are on their way, followers hear of a commit with the next one, or when the last is committed.
+        // While later entries are in flight, a later append carries the new commit index.
         let has_more = kind == MessageType::MsgAppendResponse && message.index < self.last();
         self.raft.skip_bcast_commit(has_more);
-        // Errors are about messages of former members, and the like: nothing to do.
+        // An error means that Raft ignores the message, for example one from a former member.
         let _ = self.raft.step(message);
         self.raft.skip_bcast_commit(false);
         if let Some((leader, promise)) = heartbeat
             && self.raft.raft.leader_id == leader
         {
-            self.bound_until = self.bound_until.max(now + promise.min(self.config.longest_promise()));
+            self.promised_until = self.promised_until.max(now + promise.min(self.config.longest_promise()));
         }
         self.after_raft();
     }
@@ -359,14 +371,14 @@ impl Group {
         self.finish(done, out);
     }
 
-    /// The log has not written a submission.
+    /// Handles a failed write. A full disk is retried, and any other error stops the group.
     pub(crate) fn write_failed(&mut self, ticket: Ticket, error: &StorageError, out: &mut Output) {
-        let was_scarce = self.writes.is_scarce();
+        let used_reserve = self.writes.uses_reserve();
         if !self.writes.refused(ticket) || self.failed {
             return;
         }
         if error.is_full() {
-            if !was_scarce {
+            if !used_reserve {
                 tracing::debug!(group = %self.id, %error, "disk is full; the Raft group waits for free space");
             }
             return;
@@ -374,16 +386,16 @@ impl Group {
         self.fail(Fault::Disk(error.clone()), out);
     }
 
-    /// The user has applied all up to an index that was handed out.
+    /// Records the application's applied index.
     pub(crate) fn set_applied(&mut self, index: Index) {
-        let index = index.0.min(self.handed);
+        let index = index.0.min(self.emitted);
         if index > self.applied() {
             self.raft.advance_apply_to(index);
             self.after_raft();
         }
     }
 
-    /// Entries that a [`Fetch`] asked for.
+    /// Passes the result of a [`Fetch`] to Raft.
     pub(crate) fn fetched(&mut self, from: Index, entries: Vec<StoredEntry>) {
         let contexts = self.raft.mut_store().fetched(from.0, entries);
         if !self.failed {
@@ -393,8 +405,8 @@ impl Group {
         self.after_raft();
     }
 
-    /// Entries up to an index are no longer needed by the user, whose state up to there is durable. Returns up to where the
-    /// log forgets: not what a snapshot under way is followed by.
+    /// Compacts the log up to an index that a durable snapshot covers. The entries after a snapshot on offer stay.
+    /// Returns the last compacted index.
     pub(crate) fn compact(&mut self, index: Index, now: Duration) -> Index {
         let offered = self.raft.raft.store().offer.as_ref().map_or(u64::MAX, |offer| offer.get_metadata().index);
         let index = index.0.min(self.applied()).min(offered);
@@ -410,14 +422,14 @@ impl Group {
         Index(index)
     }
 
-    /// Stops for good.
+    /// Stops the group permanently.
     pub(crate) fn fail(&mut self, fault: Fault, out: &mut Output) {
         if self.failed {
             return;
         }
         tracing::error!(group = %self.id, error = %fault, "Raft group stopped on this node");
         if self.raft.raft.state == StateRole::Leader && matches!(fault, Fault::Disk(_)) {
-            // To ask another to take over needs no disk.
+            // A leadership transfer needs no disk write.
             if let Some(transferee) = self.transferee(|_| true).filter(|_| self.leading) {
                 self.raft.transfer_leader(transferee.raw());
             }
@@ -431,26 +443,26 @@ impl Group {
         out.events.push(Event::Failed(fault));
     }
 
-    /// To be called after whatever may have changed raft.
+    /// Must follow every call that can change Raft's state.
     fn after_raft(&mut self) {
         self.skip_terms();
         let soft = (self.raft.raft.term, self.raft.raft.state, self.raft.raft.leader_id, self.raft.raft.vote);
-        if soft != self.last_soft {
+        if soft != self.last_raft_state {
             let (_, role, ..) = soft;
-            self.counts.pre_votes += u64::from(role == StateRole::PreCandidate && role != self.last_soft.1);
+            self.counts.pre_votes += u64::from(role == StateRole::PreCandidate && role != self.last_raft_state.1);
             // A sole voter is elected at once.
             let stands = matches!(role, StateRole::Candidate | StateRole::Leader);
-            self.counts.elections += u64::from(stands && soft.0 != self.last_soft.0);
-            self.last_soft = soft;
+            self.counts.elections += u64::from(stands && soft.0 != self.last_raft_state.0);
+            self.last_raft_state = soft;
             self.set_election_timeout();
         }
-        // Raft may have drawn one of its own meanwhile.
+        // Raft may have chosen a new random timeout.
         self.raft.raft.set_randomized_election_timeout(self.election_timeout);
         self.dirty = true;
     }
 }
 
-/// Whether the log takes entries at present.
-fn admits(log: &Log) -> bool {
+/// Whether the log has not stopped after a disk error.
+fn is_running(log: &Log) -> bool {
     log.admission() != Admission::Stopped
 }

@@ -126,7 +126,7 @@ impl Group {
             writes.add(log, Write { operations, ..Write::default() }, now);
         }
         // A member with a past may have promised its patience to a leader just before it ended.
-        let deaf_until = if is_new { now } else { now + config.election_timeout() };
+        let no_votes_until = if is_new { now } else { now + config.election_timeout() };
         let commit_written = hard.commit;
         let store = ReplicaLog::new(group, log.clone(), compacted, last, hard, config.cache_bytes);
         let raft = RawNode::new(&raft_config(me, config, applied), store, &logger(group.0))?;
@@ -138,25 +138,25 @@ impl Group {
             raft,
             writes,
             pending: VecDeque::new(),
-            hold: None,
-            handed: applied,
+            configuration_write: None,
+            emitted: applied,
             lead_from: None,
             lead_at: None,
             leading: false,
-            told: None,
+            reported_leader: None,
             lease: Lease::default(),
             lease_until: Duration::ZERO,
             lease_term: LeaseTerm::default(),
-            beat_at: Duration::ZERO,
-            bound_until: Duration::ZERO,
-            voters_bound_until: Duration::ZERO,
+            renew_lease_at: Duration::ZERO,
+            promised_until: Duration::ZERO,
+            voters_promised_until: Duration::ZERO,
             timeout_now_sent: false,
             transferring: false,
-            deaf_until,
+            no_votes_until,
             campaign_at: None,
             campaigns_left: 0,
-            draws: 0,
-            last_soft: (0, StateRole::Follower, INVALID_ID, INVALID_ID),
+            random_count: 0,
+            last_raft_state: (0, StateRole::Follower, INVALID_ID, INVALID_ID),
             counts: GroupCounts::default(),
             election_timeout: 0,
             commit_written,
@@ -172,7 +172,7 @@ impl Group {
         };
         if opened.is_sole_voter() {
             // No other node could have been promised anything.
-            opened.deaf_until = now;
+            opened.no_votes_until = now;
             opened.campaign_at = Some(now);
         }
         opened.set_election_timeout();

@@ -17,7 +17,7 @@ impl Group {
     /// The user has frozen a view of its state at an index up to which it has applied. `None` if nobody could use it.
     pub(crate) fn offer(&mut self, index: Index) -> Option<SnapshotId> {
         let index = index.0;
-        if index == 0 || index < self.compacted() || index > self.handed {
+        if index == 0 || index < self.compacted() || index > self.emitted {
             return None;
         }
         let term = self.raft.raft.raft_log.term(index).ok().filter(|term| *term > 0)?;

@@ -1,4 +1,4 @@
-//! A group's turn: what raft has ready goes to the log, to the peers and to the user, each in its order.
+//! A group's turn: passes each Raft `Ready` to the log, the peers and the application.
 
 use std::time::Duration;
 
@@ -19,14 +19,14 @@ use crate::{
 };
 
 impl Group {
-    /// Works off all that has come up since the last turn.
+    /// Processes all input since the last turn.
     pub(crate) fn turn(&mut self, now: Duration, out: &mut Output) {
         while !self.failed {
-            let done = self.writes.empty_ones();
+            let done = self.writes.take_empty();
             self.finish(done, out);
             if self.raft.has_ready() {
                 self.take_ready(now, out);
-            } else if !self.hand_out(now, out) {
+            } else if !self.emit_committed(now, out) {
                 break;
             }
             if let Some(error) = self.raft.mut_store().take_failed() {
@@ -37,7 +37,7 @@ impl Group {
         if self.raft.mut_store().take_snapshot_wanted() && !self.failed {
             out.events.push(Event::SnapshotWanted);
         }
-        self.tell_lease(now, out);
+        self.publish_lease(now, out);
         self.dirty = false;
     }
 
@@ -45,20 +45,20 @@ impl Group {
         let mut ready = self.raft.ready();
         self.send(ready.take_messages(), now, out);
         if ready.ss().is_some() || self.has_new_term_of_leader() {
-            self.tell_role(now, out);
+            self.report_role(now, out);
         }
         let mut write = Write { ready: Some(ready.number()), ..Write::default() };
-        let mut must_remember = false;
+        let mut must_store = false;
         if let Some(hard) = ready.hs() {
             let known = &mut self.raft.mut_store().hard;
-            must_remember = (hard.term, hard.vote) != (known.term, known.vote);
+            must_store = (hard.term, hard.vote) != (known.term, known.vote);
             (known.term, known.vote, known.commit) = (hard.term, hard.vote, hard.commit);
         }
         if !ready.snapshot().is_empty() {
             self.take_snapshot(ready.snapshot(), &mut write);
-            must_remember = true;
+            must_store = true;
         }
-        if must_remember {
+        if must_store {
             self.counts.terms_written += 1;
             write.operations.push(self.hard_state());
         }
@@ -69,7 +69,7 @@ impl Group {
         for entry in ready.take_entries() {
             self.append(&entry, &mut write);
         }
-        // Entries are committed only when they are on disk here, so their places are known.
+        // Raft returns a committed entry only when it is on the local disk, so its location is known.
         let read = self.raft.mut_store().take_locations();
         for entry in ready.take_committed_entries() {
             let cached = self.raft.raft.store().cache.get(entry.index).and_then(|cached| cached.location);
@@ -77,7 +77,7 @@ impl Group {
             let location = cached.or_else(read).expect("a committed entry is on disk: in memory, or just read");
             self.pending.push_back((entry, location));
         }
-        // An answer to a heartbeat says nothing of the disk, and somebody's lease depends on it.
+        // A heartbeat response does not wait for the disk: it acknowledges no write, and the lease depends on it.
         let (answers, mut messages): (Vec<Message>, Vec<Message>) = ready
             .take_persisted_messages()
             .into_iter()
@@ -114,34 +114,34 @@ impl Group {
         store.restart(index, term);
         self.inherited = None;
         self.pending.clear();
-        self.hold = None;
-        self.handed = index;
+        self.configuration_write = None;
+        self.emitted = index;
         write.operations.push(Operation::SnapshotMark { index: Index(index), term: Term(term) });
         write.restored = Some((index, term));
     }
 
-    /// The hard state as it is to be remembered from now on.
+    /// The operation that stores the current hard state.
     pub(super) fn hard_state(&mut self) -> Operation {
         let hard = &self.raft.raft.store().hard;
         self.commit_written = hard.commit;
         Operation::HardState(hard.encode())
     }
 
-    // ---- to the user --------------------------------------------------------------------------------------------------
+    // ---- to the application -------------------------------------------------------------------------------------------
 
-    /// Whether a follower hears of its leader again, in a later term. Raft reports only another leader or role; but who was elected again has forgotten
-    /// its guests.
+    /// Whether the leader was re-elected in a later term. Raft reports only a change of leader or role, but the
+    /// forwarders must begin new sessions.
     fn has_new_term_of_leader(&self) -> bool {
         let raft = &self.raft.raft;
         raft.leader_id != raft::INVALID_ID
-            && self.told.is_some_and(|(term, leader)| leader.is_some() && term != raft.term)
+            && self.reported_leader.is_some_and(|(term, leader)| leader.is_some() && term != raft.term)
     }
 
-    fn tell_role(&mut self, now: Duration, out: &mut Output) {
+    fn report_role(&mut self, now: Duration, out: &mut Output) {
         let raft = &self.raft.raft;
         let (term, leader) = (raft.term, MemberId::from_raw(raft.leader_id));
         if raft.state == StateRole::Leader {
-            // Its first entry is the last one now; it commits all that is before it.
+            // The last entry is the new leader's empty one, whose commit also commits all earlier entries.
             self.lead_from = Some(raft.raft_log.last_index());
             (self.transferring, self.timeout_now_sent) = (false, false);
             (self.campaign_at, self.campaigns_left) = (None, 0);
@@ -149,11 +149,11 @@ impl Group {
             self.lease.clear();
             self.lease_term.set(Duration::ZERO);
             (self.lease_until, self.lease_term) = (Duration::ZERO, LeaseTerm::default());
-            self.lead_at = Some(self.bound_until.max(self.voters_bound_until)).filter(|at| *at > now);
-            self.told = None;
-            // So that there is a lease when this leader begins.
-            self.beat_at = now;
-            self.beat(now, out);
+            self.lead_at = Some(self.promised_until.max(self.voters_promised_until)).filter(|at| *at > now);
+            self.reported_leader = None;
+            // The lease is then valid by the time of `Event::Leading`.
+            self.renew_lease_at = now;
+            self.renew_lease(now, out);
             return;
         }
         if leader.is_some() {
@@ -161,21 +161,21 @@ impl Group {
         }
         self.give_up_lease(now);
         (self.lead_from, self.lead_at) = (None, None);
-        self.voters_bound_until = Duration::ZERO;
+        self.voters_promised_until = Duration::ZERO;
         self.leading = false;
         self.transferring = false;
-        if self.told != Some((term, leader)) {
-            self.told = Some((term, leader));
+        if self.reported_leader != Some((term, leader)) {
+            self.reported_leader = Some((term, leader));
             out.events.push(Event::Following { term: Term(term), leader });
         }
     }
 
-    /// Hands out what is committed, up to a change of members that is not remembered on disk yet. Whether it changed raft.
-    fn hand_out(&mut self, now: Duration, out: &mut Output) -> bool {
+    /// Emits committed entries, up to a configuration change that is not on disk yet. Returns whether Raft's state changed.
+    fn emit_committed(&mut self, now: Duration, out: &mut Output) -> bool {
         let mut changed = false;
         let mut entries = Vec::new();
-        let before = self.handed;
-        while self.hold.is_none() {
+        let before = self.emitted;
+        while self.configuration_write.is_none() {
             let Some((entry, location)) = self.pending.pop_front() else { break };
             let index = entry.index;
             match entry.get_entry_type() {
@@ -187,20 +187,20 @@ impl Group {
                 _ => match ConfigurationChange::decode(&entry.context) {
                     Ok(change) => changed |= self.reconfigure(index, &change, now, out),
                     Err(_) => {
-                        // Nothing of this index or after is given out.
+                        // Neither this entry nor a later one is emitted.
                         self.fail(Fault::Unreadable { index: Index(index) }, out);
                         break;
                     }
                 },
             }
-            self.handed = index;
+            self.emitted = index;
         }
-        if self.handed > before {
-            out.events.push(Event::Committed { entries, up_to: Index(self.handed) });
-            let (handed, known) = (self.handed, self.known_to_others());
-            self.raft.mut_store().cache.trim(handed, known);
+        if self.emitted > before {
+            out.events.push(Event::Committed { entries, up_to: Index(self.emitted) });
+            let (emitted, known) = (self.emitted, self.lowest_match_index());
+            self.raft.mut_store().cache.trim(emitted, known);
         }
-        let leads = self.lead_at.is_none() && self.lead_from.is_some_and(|first| first <= self.handed);
+        let leads = self.lead_at.is_none() && self.lead_from.is_some_and(|first| first <= self.emitted);
         if leads && self.is_leader() {
             self.lead_from = None;
             self.leading = true;
@@ -209,15 +209,15 @@ impl Group {
         changed
     }
 
-    /// Takes a committed change of members over. It is remembered on disk before anything after it is handed out, so the
-    /// user's state is never ahead of the members on disk.
+    /// Applies a committed configuration change. It is stored before any later entry is emitted, so the application's
+    /// state is never ahead of the stored configuration.
     fn reconfigure(&mut self, index: u64, change: &ConfigurationChange, now: Duration, out: &mut Output) -> bool {
         if index <= self.raft.raft.store().hard.configured_at {
             return false;
         }
         match self.raft.apply_conf_change(&change.to_raft()) {
             Ok(state) => self.raft.mut_store().hard.configuration = Configuration::from_raft(&state),
-            // The same on all members: the change is no longer possible.
+            // The change is no longer valid, and all members skip it.
             Err(error) => tracing::warn!(group = %self.id, %error, "Raft membership change was not applied"),
         }
         self.raft.mut_store().hard.configured_at = index;
@@ -229,7 +229,7 @@ impl Group {
         self.after_raft();
         out.events.push(Event::Members(self.configuration().clone()));
         let operations = vec![self.hard_state()];
-        self.hold = Some(self.writes.next_id());
+        self.configuration_write = Some(self.writes.next_id());
         let log = self.log();
         self.writes.add(&log, Write { operations, ..Write::default() }, now);
         true
@@ -242,7 +242,7 @@ impl Group {
         for mut message in messages {
             match message.get_msg_type() {
                 MessageType::MsgHeartbeat => {
-                    // Comes back with the answer: what the lease is counted from.
+                    // The response echoes this time, at which the lease starts.
                     message.context = self.stamp(now).encode().to_vec().into();
                 }
                 MessageType::MsgTimeoutNow => self.timeout_now_sent = true,
@@ -253,7 +253,7 @@ impl Group {
         }
     }
 
-    /// Writes that are on disk.
+    /// Reports completed writes to Raft, and sends the messages that waited for them.
     pub(super) fn finish(&mut self, done: Vec<Done>, out: &mut Output) {
         let mut ready = None;
         for done in done {
@@ -261,11 +261,11 @@ impl Group {
             for (index, location) in &done.placed {
                 store.cache.placed(*index, done.id, *location);
             }
-            if self.hold.is_some_and(|hold| done.id >= hold) {
-                self.hold = None;
+            if self.configuration_write.is_some_and(|configuration_write| done.id >= configuration_write) {
+                self.configuration_write = None;
             }
-            // Entries that another write replaced meanwhile are not to be taken for what raft has there now: the later
-            // write speaks for both.
+            // If a later write has replaced these entries, only its completion is reported. Raft would otherwise take
+            // the new entries for durable.
             let last = done.placed.last().and_then(|(index, _)| store.cache.get(*index));
             let superseded = last.is_some_and(|cached| cached.write != done.id);
             if !superseded && done.ready.is_some() {

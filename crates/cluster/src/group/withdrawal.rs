@@ -1,7 +1,7 @@
 //! Discards the writes that a full disk has refused, because the entries that would free space are queued behind them.
 //!
 //! The member reopens its group from the disk. For Raft, this equals a restart: no message has acknowledged the discarded writes.
-//! A sole member is elected again, and its user proposes removals first. A follower receives the entries again, or a snapshot once
+//! A sole member is elected again, and its application proposes removals first. A follower receives the entries again, or a snapshot once
 //! the leader has compacted them.
 
 use std::time::Duration;
@@ -25,8 +25,8 @@ impl Group {
         if !is_stalled_follower && !self.is_stalled_sole_member() {
             return Ok(None);
         }
-        // The user may be applying the entries that were handed out.
-        let applied = Index(self.handed);
+        // The application may be applying the emitted entries.
+        let applied = Index(self.emitted);
         let start =
             GroupStart { group: self.id, applied, bootstrap: None, accept_damage: false, force_sole_voter: false };
         let log = self.log();
@@ -36,8 +36,8 @@ impl Group {
         (reopened.desired, reopened.counts) = (self.desired.take(), self.counts);
         if is_stalled_follower {
             // The process has not restarted, so its lease promise and its startup checks still apply.
-            reopened.bound_until = self.bound_until;
-            reopened.told = self.told;
+            reopened.promised_until = self.promised_until;
+            reopened.reported_leader = self.reported_leader;
             reopened.assigned_leader = self.assigned_leader;
             reopened.inherited = self.inherited;
             reopened.first_election = self.first_election.take();
@@ -60,8 +60,9 @@ impl Group {
 
     fn is_stalled_follower(&self, now: Duration) -> bool {
         let is_following = !self.failed && !self.leading && self.leader().is_some_and(|leader| leader != self.me);
-        // The user already relies on a pending membership change or snapshot.
-        let may_discard = self.hold.is_none() && !self.writes.has_snapshot() && self.raft.snap().is_none();
+        // The application already relies on a pending membership change or snapshot.
+        let may_discard =
+            self.configuration_write.is_none() && !self.writes.has_snapshot() && self.raft.snap().is_none();
         is_following
             && may_discard
             && self.writes.are_all_refused()

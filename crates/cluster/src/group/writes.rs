@@ -1,8 +1,8 @@
-//! What a group has given to the log and not heard of yet, in order.
+//! The queue of a group's writes that the log has not completed.
 //!
-//! A turn of raft becomes one write: entries and hard state that must be on disk together, and the messages that may leave
-//! only then. If the log refuses for want of space, this line is what is submitted again; under new tickets, so that late
-//! news of the first attempt is not taken for news of the second.
+//! Each Raft `Ready` becomes one atomic write of entries and hard state, with the messages that must wait for it.
+//! Writes that a full disk refuses are submitted again under new tickets, so that a late result of the first attempt is
+//! ignored.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -11,73 +11,75 @@ use storage::{Admission, GroupId, Location, Log, Operation, Placed, Submission, 
 
 use super::disk::Disk;
 
-/// Something that has to be on disk.
+/// One atomic write.
 #[derive(Default)]
 pub(crate) struct Write {
-    /// Rises from write to write, and stays through attempts.
+    /// Increases with each write. A retry keeps it.
     pub(crate) id: u64,
-    /// Of the latest attempt; `None` if there is nothing to write, or it was not submitted yet.
+    /// The ticket of the current attempt. `None` if the write is empty or waits for a retry.
     pub(crate) ticket: Option<Ticket>,
-    /// Raft's number for the turn, if it is one.
+    /// The number of its `Ready`, if it has one.
     pub(crate) ready: Option<u64>,
     pub(crate) operations: Vec<Operation>,
-    /// Leave when this is on disk.
+    /// The messages to send when it is on disk.
     pub(crate) messages: Vec<Message>,
-    /// The snapshot that the log begins anew with.
+    /// The index and the term of a snapshot that replaces the log.
     pub(crate) restored: Option<(u64, u64)>,
-    /// Does not hurry the log's writer.
+    /// The write can wait for a later sync.
     pub(crate) lazy: bool,
-    /// From then on the disk is late with it.
+    /// The time from which its latency is measured. It allows for the size of the writes.
     pub(crate) due: Duration,
 }
 
 impl Write {
-    /// How long it takes says something of the disk.
+    /// Whether its duration is a sample of the disk latency.
     fn is_timed(&self) -> bool {
         !self.operations.is_empty() && !self.lazy
     }
 }
 
-/// A write that is on disk.
+/// A [`Write`] that is on disk.
 pub(crate) struct Done {
     pub(crate) id: u64,
     pub(crate) ready: Option<u64>,
     pub(crate) messages: Vec<Message>,
     pub(crate) restored: Option<(u64, u64)>,
+    /// The index and the location of each entry.
     pub(crate) placed: Vec<(u64, Location)>,
 }
 
-/// The line.
+/// The incomplete writes. They complete in the order of their IDs.
 pub(crate) struct Writes {
     group: GroupId,
     disk: Arc<Disk>,
-    line: VecDeque<Write>,
+    queue: VecDeque<Write>,
     next_id: u64,
     next_ticket: u64,
-    /// The log refused for want of space: nothing is submitted until [`Writes::retry`].
+    /// The disk is full. Nothing is submitted until [`Writes::retry`].
     blocked: bool,
-    /// It did so since it last had a file to go on in: until it has one, all may use its reserve. What frees space is behind what was refused, and a
-    /// leader proposes little else now.
-    is_scarce: bool,
+    /// Set from a refusal until the log has space again. All writes may then use the log's reserve, because the entries
+    /// that free space are queued behind the refused ones.
+    uses_reserve: bool,
 }
 
 impl Writes {
     pub(crate) fn new(group: GroupId, disk: Arc<Disk>) -> Writes {
-        Writes { group, disk, line: VecDeque::new(), next_id: 1, next_ticket: 1, blocked: false, is_scarce: false }
+        Writes { group, disk, queue: VecDeque::new(), next_id: 1, next_ticket: 1, blocked: false, uses_reserve: false }
     }
 
-    /// The line of a group that goes on without what the log refused in another one: late news of that is not taken for its own, and it may use the reserve.
+    /// The queue for a group that has discarded its `refused` writes. It reuses none of their tickets, and may use the
+    /// reserve.
     pub(crate) fn after(refused: &Writes) -> Writes {
         Writes {
             next_ticket: refused.next_ticket,
-            is_scarce: true,
+            uses_reserve: true,
             ..Writes::new(refused.group, Arc::clone(&refused.disk))
         }
     }
 
-    /// Bytes of entries in line.
+    /// The size of the queued entries.
     pub(crate) fn entry_bytes(&self) -> usize {
-        self.line.iter().flat_map(|write| &write.operations).map(entry_bytes).sum()
+        self.queue.iter().flat_map(|write| &write.operations).map(entry_bytes).sum()
     }
 
     /// The id that the next write will have.
@@ -85,7 +87,7 @@ impl Writes {
         self.next_id
     }
 
-    /// Puts a write in line, and submits it.
+    /// Queues a write, and submits it unless the queue is blocked.
     pub(crate) fn add(&mut self, log: &Log, mut write: Write, now: Duration) {
         write.id = self.next_id;
         self.next_id += 1;
@@ -93,7 +95,7 @@ impl Writes {
         if !self.blocked {
             self.submit(log, &mut write);
         }
-        self.line.push_back(write);
+        self.queue.push_back(write);
     }
 
     fn submit(&mut self, log: &Log, write: &mut Write) {
@@ -103,18 +105,18 @@ impl Writes {
         let ticket = Ticket(self.next_ticket);
         self.next_ticket += 1;
         write.ticket = Some(ticket);
-        // A vote, a compaction, the truth about members: never refused for want of space, as long as the reserve lasts.
+        // Votes, compactions and configurations may always use the log's reserve.
         let critical =
-            self.is_scarce || !write.operations.iter().any(|operation| matches!(operation, Operation::Append(_)));
+            self.uses_reserve || !write.operations.iter().any(|operation| matches!(operation, Operation::Append(_)));
         let operations = write.operations.clone();
         log.submit(Submission { group: self.group, ticket, critical, lazy: write.lazy, operations });
     }
 
-    /// What is done, now that all up to `up_to` is on disk.
+    /// Removes and returns the writes up to a ticket that is on disk.
     pub(crate) fn written(&mut self, up_to: Ticket, placed: &[Placed], now: Duration) -> Vec<Done> {
         let mut placed = placed.iter();
         let mut done = Vec::new();
-        while let Some(front) = self.line.front() {
+        while let Some(front) = self.queue.front() {
             let on_disk = match front.ticket {
                 Some(ticket) => ticket <= up_to,
                 None => front.operations.is_empty(),
@@ -122,7 +124,7 @@ impl Writes {
             if !on_disk {
                 break;
             }
-            let write = self.line.pop_front().expect("the entry was checked above");
+            let write = self.queue.pop_front().expect("the entry was checked above");
             if write.is_timed() {
                 self.disk.took(now.saturating_sub(write.due));
             }
@@ -139,36 +141,36 @@ impl Writes {
         done
     }
 
-    /// What is done because there is nothing to wait for.
-    pub(crate) fn empty_ones(&mut self) -> Vec<Done> {
+    /// Removes and returns the leading writes that have no operations.
+    pub(crate) fn take_empty(&mut self) -> Vec<Done> {
         self.written(Ticket(0), &[], Duration::ZERO)
     }
 
-    /// The log has not written this submission. Whether that is news.
+    /// Records a refusal. Returns `false` if the ticket is stale or the queue is already blocked.
     pub(crate) fn refused(&mut self, ticket: Ticket) -> bool {
-        let ours = self.line.iter().any(|write| write.ticket == Some(ticket));
-        let news = ours && !self.blocked;
-        if news {
-            (self.blocked, self.is_scarce) = (true, true);
-            // Nothing of the line from here on was written: earlier ones are.
-            self.line.iter_mut().filter(|write| write.ticket >= Some(ticket)).for_each(|write| write.ticket = None);
+        let ours = self.queue.iter().any(|write| write.ticket == Some(ticket));
+        let is_new = ours && !self.blocked;
+        if is_new {
+            (self.blocked, self.uses_reserve) = (true, true);
+            // The log also refuses all later submissions of the group.
+            self.queue.iter_mut().filter(|write| write.ticket >= Some(ticket)).for_each(|write| write.ticket = None);
         }
-        news
+        is_new
     }
 
-    /// Submits again what was refused.
+    /// Resubmits the refused writes.
     pub(crate) fn retry(&mut self, log: &Log) {
-        self.is_scarce &= self.blocked || log.admission() == Admission::CriticalOnly;
+        self.uses_reserve &= self.blocked || log.admission() == Admission::CriticalOnly;
         if !self.blocked {
             return;
         }
         self.blocked = false;
         log.resume(self.group);
-        let mut line = std::mem::take(&mut self.line);
-        for write in line.iter_mut().filter(|write| write.ticket.is_none()) {
+        let mut queue = std::mem::take(&mut self.queue);
+        for write in queue.iter_mut().filter(|write| write.ticket.is_none()) {
             self.submit(log, write);
         }
-        self.line = line;
+        self.queue = queue;
     }
 
     pub(crate) fn is_blocked(&self) -> bool {
@@ -177,36 +179,36 @@ impl Writes {
 
     /// Whether the log has refused a write, and no earlier write is still in progress.
     pub(crate) fn are_all_refused(&self) -> bool {
-        self.blocked && self.line.iter().all(|write| write.ticket.is_none())
+        self.blocked && self.queue.iter().all(|write| write.ticket.is_none())
     }
 
-    /// The log has been short of space since it was last asked for some.
-    pub(crate) fn is_scarce(&self) -> bool {
-        self.is_scarce
+    /// Whether the log has been short of space since its last refusal.
+    pub(crate) fn uses_reserve(&self) -> bool {
+        self.uses_reserve
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.line.len()
+        self.queue.len()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.line.is_empty()
+        self.queue.is_empty()
     }
 
-    /// Whether entries or a snapshot are on their way to disk.
+    /// Whether a queued write has entries or a snapshot.
     pub(crate) fn has_entries(&self) -> bool {
         let log = |operation: &Operation| matches!(operation, Operation::Append(_) | Operation::SnapshotMark { .. });
-        self.line.iter().any(|write| write.operations.iter().any(log))
+        self.queue.iter().any(|write| write.operations.iter().any(log))
     }
 
-    /// Whether the log is about to begin anew behind a snapshot.
+    /// Whether a queued write replaces the log with a snapshot.
     pub(crate) fn has_snapshot(&self) -> bool {
-        self.line.iter().any(|write| write.restored.is_some())
+        self.queue.iter().any(|write| write.restored.is_some())
     }
 
-    /// How late the disk is with the oldest write.
+    /// How long the oldest write is overdue.
     pub(crate) fn late_by(&self, now: Duration) -> Duration {
-        let oldest = self.line.iter().find(|write| write.is_timed());
+        let oldest = self.queue.iter().find(|write| write.is_timed());
         oldest.map_or(Duration::ZERO, |write| now.saturating_sub(write.due))
     }
 }

@@ -110,9 +110,9 @@ impl Node {
         self.reach = u8::try_from(reached).unwrap_or(u8::MAX).max(NodeStatus::NOT_RECEIVING + 1);
         let is_outreached = members.iter().any(|member| self.peers.reach(*member) > self.reach);
         self.outreached_since = is_outreached.then(|| self.outreached_since.unwrap_or(now));
-        let is_due = now >= self.told_at + interval;
+        let is_due = now >= self.status_sent_at + interval;
         if is_due {
-            self.told_at = now;
+            self.status_sent_at = now;
         }
         self.peers.send_status(self.status(), is_due, &mut self.outputs.sends);
     }

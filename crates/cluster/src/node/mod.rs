@@ -1,4 +1,4 @@
-//! All groups of a node: one clock, one frame per peer and turn, one disk whose stalls concern all.
+//! All Raft groups of a node. They share a clock, a disk, and one frame per peer and turn.
 //!
 //! The driver calls one method per input, then [`Node::turn`], and dispatches the outputs. Nothing here blocks, reads a clock
 //! or draws a random number. [`Node::lock_group`] runs one group concurrently with the others.
@@ -44,13 +44,13 @@ const MAX_TICKS: u32 = 3;
 /// The outputs of a turn, which the driver dispatches.
 #[derive(Debug, Default)]
 pub struct Outputs {
-    /// To be put in the peers' outboxes, in this order. What does not fit may be dropped.
+    /// Messages for the peers' outboxes, in order. The driver may drop those that do not fit.
     pub sends: Vec<(MemberId, Outgoing)>,
-    /// For the users of the groups, in this order.
+    /// Events for the groups' applications, in order.
     pub events: Vec<(GroupId, Event)>,
     /// Reads of the log ([`Log::entries`]) to be done on another thread and answered by [`Node::fetched`].
     pub fetches: Vec<(GroupId, Fetch)>,
-    /// What peers sent to the user of the links.
+    /// The messages that peers encoded with [`wire::encode_user`].
     pub user: Vec<(MemberId, Bytes)>,
 }
 
@@ -61,15 +61,15 @@ pub struct GroupView {
     pub term: Term,
     /// The leader, if this node knows one.
     pub leader: Option<MemberId>,
-    /// This node leads, and takes proposals.
+    /// This node leads, and accepts proposals.
     pub leading: bool,
-    /// A transfer of the leadership is under way.
+    /// A leadership transfer is in progress.
     pub transferring: bool,
     /// The last committed index that is known here.
     pub committed: Index,
     /// The last index that was passed to the state machine.
-    pub handed: Index,
-    /// Applied by the user up to here.
+    pub emitted: Index,
+    /// The last index that the state machine has applied.
     pub applied: Index,
     /// The last entry.
     pub last: Index,
@@ -89,27 +89,34 @@ pub struct GroupView {
     pub counts: GroupCounts,
 }
 
-/// The node.
+/// The Raft state of a node.
 pub struct Node {
     me: MemberId,
     config: Arc<Config>,
     disk: Arc<Disk>,
     log: Log,
+    /// The open groups. Each has its own lock for [`Node::lock_group`].
     groups: BTreeMap<GroupId, Mutex<Group>>,
+    /// The outputs of single-group turns that need a turn of the whole node.
     deferred: Deferred,
     peers: Peers,
+    /// The snapshot transfers in progress.
     transfers: Transfers,
+    /// The outputs that the next turn returns.
     outputs: Outputs,
     next_tick: Duration,
     /// See [`wire::NodeStatus::reach`].
     reach: u8,
+    /// This node transfers its leaderships, because it is stopping or in maintenance mode.
     draining: bool,
+    /// When the disk was last found stalled. `None` after it has recovered.
     stalled_at: Option<Duration>,
     /// See [`Node::set_clock_outliers`].
     clock_outliers: BTreeSet<MemberId>,
+    /// The start of the current pause between two leadership balancing steps.
     balanced_at: Duration,
     /// When this node last broadcast its status.
-    told_at: Duration,
+    status_sent_at: Duration,
     /// Since when another node has reached more members than this one.
     outreached_since: Option<Duration>,
 }
@@ -125,7 +132,7 @@ impl Node {
     /// [`Node::write_failed`].
     ///
     /// # Errors
-    /// The log has lost entries, or does not fit the state that the user has.
+    /// The log has lost entries, or does not match the application's snapshot.
     pub fn open(
         me: MemberId,
         config: Config,
@@ -149,7 +156,7 @@ impl Node {
             stalled_at: None,
             clock_outliers: BTreeSet::new(),
             balanced_at: now,
-            told_at: now,
+            status_sent_at: now,
             outreached_since: None,
         };
         starts.iter().try_for_each(|start| node.open_group(start, now))?;
@@ -204,7 +211,7 @@ impl Node {
             leading: group.is_leading(),
             transferring: group.is_transferring(),
             committed: Index(group.committed()),
-            handed: Index(group.handed()),
+            emitted: Index(group.emitted()),
             applied: Index(group.applied()),
             last: Index(group.last()),
             compacted: Index(group.compacted()),
@@ -244,7 +251,7 @@ impl Node {
         self.with_group(group, |group, _| group.superseded_saved(is_saved));
     }
 
-    /// Records the current term of each group that has a disconnected member. Returns all recorded terms, for the user to store.
+    /// Records the current term of each group that has a disconnected member. Returns all recorded terms, for the application to store.
     pub fn record_term_starts(&self) -> Vec<(GroupId, crate::TermStart)> {
         let mut starts = Vec::new();
         for (&id, group) in &self.groups {
@@ -299,7 +306,7 @@ impl Node {
         }
         self.each_group(|group, out| {
             group.poll(now);
-            group.beat(now, out);
+            group.renew_lease(now, out);
         });
         if ticks > 0 {
             self.poll_transfers(now);
@@ -353,7 +360,7 @@ impl Node {
             self.peers.flush(&mut self.outputs.sends);
             self.send_snapshot(group, message, now);
         }
-        self.look_at_events(now);
+        self.update_transfers(now);
         self.peers.flush(&mut self.outputs.sends);
         std::mem::take(&mut self.outputs)
     }
@@ -389,7 +396,7 @@ impl Node {
         Ok(())
     }
 
-    /// The same for a message that [`wire::decode`] has read.
+    /// Handles a message that [`wire::decode`] has decoded.
     pub fn receive_decoded(&mut self, peer: MemberId, message: PeerMessage, now: Duration) {
         self.peers.heard(peer, now);
         match message {
@@ -429,7 +436,7 @@ impl Node {
         Ok(())
     }
 
-    /// The answer to a [`Fetch`]. An error other than `Gone` stops the group: its log cannot be read.
+    /// Passes the result of a [`Fetch`] to its group. An error other than `Gone` stops the group.
     pub fn fetched(&mut self, group: GroupId, from: Index, entries: Result<Vec<StoredEntry>, StorageError>) {
         self.with_group(group, |group, out| match entries {
             Ok(entries) => group.fetched(from, entries),
@@ -438,10 +445,11 @@ impl Node {
         });
     }
 
-    // ---- the user -----------------------------------------------------------------------------------------------------
+    // ---- the application
+    // ----------------------------------------------------------------------------------------------
 
-    /// Proposes an entry; all that is proposed between two turns goes out together. It was committed when an
-    /// [`Event::Committed`] has an entry of the same index and term, and was not when one of that index has another term.
+    /// Proposes an entry. The proposals between two turns are replicated together. The entry is committed if an
+    /// [`Event::Committed`] has its index and term, and is lost if that index has another term.
     ///
     /// # Errors
     /// Nothing was proposed.
@@ -449,7 +457,7 @@ impl Node {
         self.propose_with_tail(group, payload, Bytes::new())
     }
 
-    /// The same for a payload in two pieces, which become one on disk and on other nodes. The first is not empty.
+    /// Proposes the concatenation of two buffers. The first must not be empty.
     ///
     /// # Errors
     /// Nothing was proposed.
@@ -457,12 +465,12 @@ impl Node {
         self.group_mut(group).ok_or(ProposeError::NoGroup)?.propose(Payload { bytes, tail })
     }
 
-    /// The user has applied what was handed out, up to this index.
+    /// Records the application's applied index.
     pub fn applied(&mut self, group: GroupId, index: Index) {
         self.with_group(group, |group, _| group.set_applied(index));
     }
 
-    /// The user's state up to `index` is durable, and the log may forget entries up to there. Returns up to where it does.
+    /// Compacts the log up to an index that a durable snapshot covers. Returns the last compacted index.
     pub fn compact(&mut self, group: GroupId, index: Index, now: Duration) -> Index {
         self.with_group(group, |group, _| group.compact(index, now)).unwrap_or_default()
     }
@@ -477,7 +485,7 @@ impl Node {
         self.with_group(group, |group, _| group.set_preferred_leader(leader));
     }
 
-    /// One change of a group's members, at once.
+    /// Proposes one configuration change.
     ///
     /// # Errors
     /// Not the leader, or another change is under way.
@@ -485,12 +493,12 @@ impl Node {
         self.group_mut(group).ok_or(ProposeError::NoGroup)?.change_members(change)
     }
 
-    /// Hands the leadership of a group over. False if this node does not lead, or the other is not near enough.
+    /// Starts a leadership transfer. Returns `false` if this node does not lead, or `to` is not a replicating voter.
     pub fn transfer_leader(&mut self, group: GroupId, to: MemberId) -> bool {
         self.with_group(group, |group, _| group.transfer(to)).unwrap_or(false)
     }
 
-    fn look_at_events(&mut self, now: Duration) {
+    fn update_transfers(&mut self, now: Duration) {
         let mut installed = Vec::new();
         let mut lost = Vec::new();
         for (group, event) in &self.outputs.events {

@@ -306,7 +306,7 @@ fn a_learner_that_never_responds_gets_no_vote() {
         for (group, up_to, placed) in std::mem::take(&mut *reports.0.lock().unwrap()) {
             node.written(group, up_to, &placed, now);
         }
-        node.applied(group, node.view(group).unwrap().handed);
+        node.applied(group, node.view(group).unwrap().emitted);
     }
     let configuration = node.view(group).unwrap().configuration;
     assert_eq!((configuration.voters, configuration.learners), (vec![me], vec![absent]));

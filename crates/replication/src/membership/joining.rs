@@ -90,19 +90,19 @@ async fn find_cluster(own: &ClusterSettings, address: &str) -> Result<(Id, Conta
     let local = temporary_identity(own)?;
     let deadline = Instant::now() + RESTART_TIMEOUT;
     let mut was_closed = false;
-    let answered = loop {
-        let asked =
+    let response = loop {
+        let request =
             timeout(HANDSHAKE_TIMEOUT, request_introduction(local.clone(), &credentials, address, &mut was_closed))
                 .await;
-        let answered = asked.unwrap_or_else(|_| Err(std::io::Error::from(std::io::ErrorKind::TimedOut).into()));
-        if matches!(answered, Ok(Some(_))) || !was_closed || Instant::now() >= deadline {
-            break answered;
+        let response = request.unwrap_or_else(|_| Err(std::io::Error::from(std::io::ErrorKind::TimedOut).into()));
+        if matches!(response, Ok(Some(_))) || !was_closed || Instant::now() >= deadline {
+            break response;
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     };
     let address = address.to_owned();
-    let Introduction { cluster, mut contacts, .. } = match answered {
-        Ok(Some(answer)) => answer,
+    let Introduction { cluster, mut contacts, .. } = match response {
+        Ok(Some(introduction)) => introduction,
         Ok(None) => return Err(JoinError::NoCluster { address }),
         Err(LinkError::Refused(HandshakeError::Refused | HandshakeError::Secret)) => {
             return Err(JoinError::Secret { address });
@@ -137,11 +137,11 @@ pub fn member_among_peers(
     }
     let credentials = Credentials::load(own)?;
     let local = temporary_identity(own)?;
-    let look = async {
+    let search = async {
         for (name, address) in own.peers.iter().filter(|(name, _)| *name != own.name) {
             let mut was_closed = false;
-            let asked = request_introduction(local.clone(), &credentials, address, &mut was_closed);
-            if let Ok(Ok(Some(other))) = timeout(PEER_TIMEOUT, asked).await
+            let request = request_introduction(local.clone(), &credentials, address, &mut was_closed);
+            if let Ok(Ok(Some(other))) = timeout(PEER_TIMEOUT, request).await
                 && !own_ids.contains(&other.cluster)
                 && !(is_provisional && membership(&other.contacts, &own.name) == Some(true))
                 && (own_ids.len() == 1 || other.has_met_peers)
@@ -153,11 +153,11 @@ pub fn member_among_peers(
     };
     // The caller is on a runtime thread, where `block_on` is not allowed.
     std::thread::scope(|scope| {
-        let asked = scope.spawn(|| {
+        let request = scope.spawn(|| {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            Ok(runtime.block_on(look))
+            Ok(runtime.block_on(search))
         });
-        asked.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        request.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }
 
@@ -248,12 +248,13 @@ async fn request_introduction(
     Ok(introduction)
 }
 
-/// What a cluster member says about itself when it connects.
+/// The first messages that a cluster member sends on a connection.
 pub(crate) struct Introduction {
     pub(crate) cluster: Id,
     pub(crate) contacts: Contacts,
-    /// It has been connected to another member, or runs a release that does not say.
+    /// It has been connected to another member, or its release does not report that.
     pub(crate) has_met_peers: bool,
+    /// It has received the cluster's metadata.
     pub(crate) has_data: bool,
 }
 

@@ -43,7 +43,7 @@ impl Writer {
         }
     }
 
-    pub(super) fn question(&mut self, kind: u8, queue: QueueId, token: Token) {
+    pub(super) fn request_header(&mut self, kind: u8, queue: QueueId, token: Token) {
         self.byte(kind);
         self.number(queue.0);
         self.number(token.0);

@@ -55,7 +55,7 @@ pub(super) fn put_op(out: &mut Writer, op: &Op, buffers: &[Bytes]) {
             out.number(queue.0);
             out.intervals(sequences);
         }
-        Op::Declared { queue, token } => out.question(6, *queue, *token),
+        Op::Declared { queue, token } => out.request_header(6, *queue, *token),
         Op::Delete { queue, if_unused, if_empty, token } => {
             out.byte(7);
             out.number(queue.0);
@@ -63,14 +63,14 @@ pub(super) fn put_op(out: &mut Writer, op: &Op, buffers: &[Bytes]) {
             out.flag(*if_empty);
             out.token(*token);
         }
-        Op::Count { queue, token } => out.question(8, *queue, *token),
+        Op::Count { queue, token } => out.request_header(8, *queue, *token),
         Op::Purge { queue, token } => {
             out.byte(9);
             out.number(queue.0);
             out.token(*token);
         }
         Op::Get { queue, holder, no_ack, token } => {
-            out.question(10, *queue, *token);
+            out.request_header(10, *queue, *token);
             out.consumer(*holder);
             out.flag(*no_ack);
         }
@@ -108,7 +108,7 @@ pub(super) fn put_op(out: &mut Writer, op: &Op, buffers: &[Bytes]) {
             }
         }
         Op::Pick { queue, mover, sequences, token } => {
-            out.question(15, *queue, *token);
+            out.request_header(15, *queue, *token);
             out.consumer(*mover);
             out.intervals(sequences);
         }

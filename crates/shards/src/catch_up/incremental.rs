@@ -61,8 +61,10 @@ pub(crate) struct CatchUp {
     wanted: watch::Receiver<()>,
     /// Live messages of the manifest that need not be stored.
     absent: Vec<Span>,
+    /// The fetched messages that the next checkpoint writes to a segment.
     buffer: Vec<NewMessage>,
     buffered_bytes: usize,
+    /// Stream chunks were staged since the last checkpoint.
     has_staged: bool,
     received_bytes: u64,
     remaining_bytes: u64,
@@ -328,7 +330,7 @@ impl Transfers {
         };
         let stream_bytes = manifest.streams.iter().filter_map(behind).reduce(u64::saturating_add);
         if !spans.is_empty() || stream_bytes.is_some() {
-            // So would an entry that is replayed after a restart.
+            // An entry that is replayed after a restart would also discard the staged chunks.
             state.request_snapshot_if_changed();
             let message_bytes = if spans.is_empty() { 0 } else { missing.bytes };
             return Ok(Step::Fetch { spans, bytes: message_bytes.saturating_add(stream_bytes.unwrap_or(0)) });

@@ -46,8 +46,8 @@ impl StreamAppends {
         let (_, stream, chunk) = &mut self.chunks[at];
         let time = now_ms.cast_signed();
         if message.is_record() {
-            let (data, said) = message.record();
-            return match Record::decode(data, said) {
+            let (data, trailer) = message.record();
+            return match Record::decode(data, trailer) {
                 Some(record) => stream.take(record, chunk, time),
                 None => {
                     tracing::error!(?stream, "skipped a stream record written by a newer release");
@@ -115,8 +115,8 @@ pub(crate) fn replay(
     let (log, group, mut appends) = (store.log(), shard_group(shard_id), StreamAppends::default());
     let applied = log.status(group).map_or(Index(0), |status| status.compacted.0).max(Index(applied));
     for_each_entry(log, group, applied, Index(last), |stored| {
-        let is_whole = stored.lost.is_none() && stored.tag == PROPOSED_TAG;
-        let Some(decoded) = entry::decode(&stored.payload).filter(|_| is_whole) else { return Ok(()) };
+        let is_intact = stored.lost.is_none() && stored.tag == PROPOSED_TAG;
+        let Some(decoded) = entry::decode(&stored.payload).filter(|_| is_intact) else { return Ok(()) };
         let mut append = || {
             for op in &decoded.ops {
                 let LogOp::Enqueue { targets, message, .. } = op else { continue };

@@ -1,4 +1,4 @@
-//! Messages of AMQP 0-9-1 on their way into streams and out of them. In a stream all are in the form of AMQP 1.0, as with RabbitMQ.
+//! Converts messages to and from the AMQP 1.0 encoding that streams store, as in RabbitMQ.
 
 use amqp::{Properties, PropertiesBuilder, RawValue, TableWriter};
 use amqp10::convert::{Outgoing, from_client, to_client};
@@ -8,14 +8,14 @@ use stream::ChunkBuilder;
 
 use crate::routing_keys::split_envelope;
 
-/// A message says by this header what readers can ask for.
+/// The header with the value by which consumers filter.
 const FILTER_VALUE: &str = "x-stream-filter-value";
-/// The header by which consumers are told where a message is.
+/// The header with the offset of a delivered message.
 pub const OFFSET: &str = "x-stream-offset";
 /// Longest exchange or routing key, in bytes.
-const SHORT: usize = 255;
+const MAX_NAME_BYTES: usize = 255;
 
-/// Adds a message to a chunk. `scratch` is lent so that it can be used again.
+/// Adds a message to a chunk. `scratch` is a reusable buffer.
 pub(crate) fn put(message: &Message, chunk: &mut ChunkBuilder, scratch: &mut BytesMut) {
     let (exchange, routing_key) = split_envelope(message.envelope());
     let properties = Properties::from_raw_trusted(message.properties());
@@ -28,12 +28,14 @@ pub(crate) fn put(message: &Message, chunk: &mut ChunkBuilder, scratch: &mut Byt
     chunk.message(&[&payload.head, &payload.body, &payload.tail], value.as_bytes());
 }
 
-/// A message of a stream as it is delivered. Clients of the stream protocol may send anything: what is no message of AMQP 1.0 is a body.
+/// Converts a stored message for delivery. Stream protocol clients can publish any bytes, so invalid AMQP 1.0 becomes
+/// the body.
 pub fn take(bytes: &[u8], stream: &str, offset: u64) -> Message {
     let Ok(message) = amqp10::message::Message::decode(bytes) else {
         return Message::from_parts(&envelope("", stream), &with_offset(&[0, 0], offset), bytes);
     };
-    let annotation = |name| message.annotation(name).and_then(|value| value.text()).filter(|text| text.len() <= SHORT);
+    let annotation =
+        |name| message.annotation(name).and_then(|value| value.text()).filter(|text| text.len() <= MAX_NAME_BYTES);
     let envelope =
         envelope(annotation("x-exchange").unwrap_or_default(), annotation("x-routing-key").unwrap_or(stream));
     let mut out = Vec::new();

@@ -7,7 +7,7 @@ use std::any::Any;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use inboxes::{ReplicaInput, ShardInput, work_or_time};
+use inboxes::{ReplicaInput, ShardInput, wait_for_input};
 use parking_lot::Mutex;
 use replication::{InlineLimits, InlineTurn};
 use runtime::{AbortOnPanic, Mailbox, TurnLoad, YieldPolicy, abort_on_panic, clock};
@@ -38,7 +38,7 @@ async fn run(shared: Arc<SharedTask>, mailbox: Arc<Mailbox<ShardInput>>) {
     shared.between_turns(&mut |transfers, state| transfers.compact_incoming(state));
     let (mut timer, mut yield_policy) = (clock::Timer::default(), YieldPolicy::default());
     loop {
-        work_or_time(&mailbox, &mut timer, shared.next_wake_up()).await;
+        wait_for_input(&mailbox, &mut timer, shared.next_wake_up()).await;
         yield_policy.pause(&mailbox, shared.turn(&mailbox)).await;
     }
 }

@@ -1,16 +1,17 @@
 //! The full transfer of a replica's state with all its messages. It is used only with nodes of earlier releases.
 //!
-//! The sender freezes the state, and a thread writes it to a file with all messages in it, from which pieces are sent while it grows; the queues go
-//! on. The receiver puts the messages into its own log, in a group beside that of the shard, so that they lie on disk like any others, and
-//! then has its queues point to them. What is removed meanwhile is missing in the file, and its removal comes with the entries behind.
+//! The sender encodes a snapshot. A background thread writes it and its messages to a temporary file, and pieces are
+//! sent while that file grows. The queues keep running, so the file can lack messages that later log entries remove.
+//! The receiver appends the messages to a separate group in its own log, and points its queues to those locations.
 //!
 //! ```text
 //! ┌────────────────────────────┬───────────────────────────────────┬─────┐
-//! │ u32 bytes │ state as saved │ u32 bytes │ runs │ entry of a log │ ... │
+//! │ u32 bytes │ snapshot       │ u32 bytes │ runs │ log entry      │ ... │
 //! └────────────────────────────┴───────────────────────────────────┴─────┘
-//! runs = count, then of each: queue, first sequence, count, skip, bytes, bytes of bodies, time, 1 if one may expire + 2 if one may name a priority (varints)
+//! runs = count, then for each: queue, first sequence, count, skip, bytes, body bytes, time, flags (varints)
+//! flags = 1 if a message may have a TTL + 2 if one may have a priority
 //! ```
-//! Behind that are the segments of streams: [`streams`].
+//! The stream segments follow; see [`streams`].
 
 pub(super) mod streams;
 
@@ -33,12 +34,12 @@ use stream::Streams;
 use self::streams::{IncomingStreams, MARK, OutgoingStreams};
 use crate::replica_snapshot::{self, Restored};
 
-/// Messages are gathered to entries of this size.
+/// An entry is closed when it has this many bytes of messages.
 const ENTRY_BYTES: usize = 256 * 1024;
-/// A part is not longer than the largest entry, or a state of a million queues.
+/// The limit for one part. It covers the largest entry, and the snapshot of a million queues.
 const MAX_PART_BYTES: usize = 1 << 30;
 
-/// A state that is being sent.
+/// The sender's side of a transfer. Dropping it cancels the writer thread and deletes the temporary file.
 pub(crate) struct Outgoing {
     pub(crate) snapshot: SnapshotId,
     fs: Arc<dyn FileSystem>,
@@ -46,20 +47,23 @@ pub(crate) struct Outgoing {
     file: Arc<dyn File>,
     progress: Arc<Progress>,
     streams: OutgoingStreams,
-    /// Pieces that were asked for before they were there.
+    /// The requested pieces that are not written yet: receiver, offset and maximum size.
     pub(crate) asked: Vec<(MemberId, u64, usize)>,
 }
 
+/// The state that the writer thread shares with the replica.
 #[derive(Default)]
 struct Progress {
+    /// The length of the file that may be read.
     written: AtomicU64,
-    is_whole: AtomicBool,
+    /// Set after the last update of `written`.
+    is_complete: AtomicBool,
     has_failed: AtomicBool,
-    is_unwanted: AtomicBool,
+    is_cancelled: AtomicBool,
 }
 
 impl Outgoing {
-    /// Begins to write a state to a file. `more` is called whenever there is more of it.
+    /// Starts to write the temporary file. `on_progress` is called whenever it grows, and at the end.
     pub(crate) fn begin(
         snapshot: SnapshotId,
         fs: &Arc<dyn FileSystem>,
@@ -67,13 +71,13 @@ impl Outgoing {
         state: Vec<u8>,
         reader: Reader,
         streams: OutgoingStreams,
-        more: impl Fn() + Send + 'static,
+        on_progress: impl Fn() + Send + 'static,
     ) -> io::Result<Self> {
         let dir = dir.join(replica_snapshot::TRANSFER_DIRECTORY);
         fs.create_dir(&dir)?;
         let path = dir.join(format!("{}-{}", reader.group(), snapshot.index));
         match fs.remove(&path) {
-            // An earlier run of the node left it.
+            // An earlier incarnation left the file.
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
@@ -82,21 +86,21 @@ impl Outgoing {
         let progress = Arc::new(Progress::default());
         let (target, shared) = (Arc::clone(&file), Arc::clone(&progress));
         background::run(move || {
-            if let Err(error) = write(&*target, &state, &reader, &shared, &more) {
+            if let Err(error) = write(&*target, &state, &reader, &shared, &on_progress) {
                 tracing::error!(%error, "cannot prepare a snapshot for another node");
                 shared.has_failed.store(true, Ordering::Release);
             }
-            more();
+            on_progress();
         });
         Ok(Self { snapshot, fs: Arc::clone(fs), path, file, progress, streams, asked: Vec::new() })
     }
 
-    /// Bytes from there on, and whether they are the last; `None`: they are not there yet.
+    /// The piece at `offset`, and whether it is the last one. `None` if it is not written yet, or is unreadable.
     pub(crate) fn piece(&self, offset: u64, max_bytes: usize) -> Option<(Bytes, bool)> {
-        // Whole first: what was written before that is then seen.
-        let is_whole = self.progress.is_whole.load(Ordering::Acquire);
+        // The flag is read first, so that `written` is final if it is set.
+        let is_complete = self.progress.is_complete.load(Ordering::Acquire);
         let written = self.progress.written.load(Ordering::Acquire);
-        if is_whole && offset >= written && !self.streams.is_empty() {
+        if is_complete && offset >= written && !self.streams.is_empty() {
             return match self.streams.piece(offset - written, max_bytes) {
                 Ok(piece) => Some(piece),
                 Err(error) => {
@@ -108,15 +112,15 @@ impl Outgoing {
         }
         let left = written.saturating_sub(offset);
         let length = usize::try_from(left).unwrap_or(usize::MAX).min(max_bytes);
-        if length < max_bytes && !is_whole {
+        if length < max_bytes && !is_complete {
             return None;
         }
         let mut piece = vec![0; length];
         let read = self.file.read_at(&mut piece, offset).ok()?;
-        (read == length).then(|| (piece.into(), is_whole && length as u64 == left && self.streams.is_empty()))
+        (read == length).then(|| (piece.into(), is_complete && length as u64 == left && self.streams.is_empty()))
     }
 
-    /// It will never be whole.
+    /// Whether an error has ended the transfer.
     pub(crate) fn has_failed(&self) -> bool {
         self.progress.has_failed.load(Ordering::Acquire)
     }
@@ -124,14 +128,14 @@ impl Outgoing {
 
 impl Drop for Outgoing {
     fn drop(&mut self) {
-        self.progress.is_unwanted.store(true, Ordering::Release);
+        self.progress.is_cancelled.store(true, Ordering::Release);
         if let Err(error) = self.fs.remove(&self.path) {
             tracing::warn!(path = %self.path.display(), %error, "cannot delete a temporary snapshot file");
         }
     }
 }
 
-/// Messages of one queue that follow each other in an entry.
+/// Consecutive messages of one queue in an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Run {
     queue: QueueId,
@@ -143,37 +147,38 @@ fn write(
     state: &[u8],
     reader: &Reader,
     progress: &Progress,
-    more: &dyn Fn(),
+    on_progress: &dyn Fn(),
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let Restored { shard, .. } =
         replica_snapshot::decode(state, |_| follower_settings()).ok_or("cannot decode the snapshot")?;
     let mut written = 0;
     let mut put = |part: &[&[u8]]| -> io::Result<()> {
         let length: usize = part.iter().map(|bytes| bytes.len()).sum();
-        let head = u32::try_from(length).map_err(io::Error::other)?.to_le_bytes();
-        let all: Vec<IoSlice<'_>> = std::iter::once(&head[..]).chain(part.iter().copied()).map(IoSlice::new).collect();
+        let header = u32::try_from(length).map_err(io::Error::other)?.to_le_bytes();
+        let all: Vec<IoSlice<'_>> =
+            std::iter::once(&header[..]).chain(part.iter().copied()).map(IoSlice::new).collect();
         target.write_at(&all, written)?;
         written += 4 + length as u64;
         progress.written.store(written, Ordering::Release);
-        more();
+        on_progress();
         Ok(())
     };
     put(&[state])?;
-    let mut entry = Builder::default();
+    let mut entry = EntryBuilder::default();
     for (queue, machine) in shard.queues() {
         for chunk in machine.chunks() {
-            if progress.is_unwanted.load(Ordering::Acquire) {
+            if progress.is_cancelled.load(Ordering::Acquire) {
                 return Ok(());
             }
-            // A file that is gone had nothing alive in it any more.
+            // A deleted file had no live messages left.
             if !has_file(reader, &chunk) {
                 continue;
             }
-            // Who wants the state asks again.
+            // After a failure, Raft requests a new snapshot.
             let messages =
                 reader.read_chunk(queue, &chunk, &Arc::default()).ok_or("messages are temporarily unreadable")?;
-            let alive = machine.live_in(&chunk).into_iter().flat_map(|(first, last)| first..=last);
-            for sequence in alive {
+            let live = machine.live_in(&chunk).into_iter().flat_map(|(first, last)| first..=last);
+            for sequence in live {
                 let place = usize::try_from(sequence - chunk.first).expect("a chunk is in memory as a whole");
                 let Some(paged) = messages.get(place).and_then(Option::as_ref) else { continue };
                 entry.add(queue, sequence, chunk.first, &paged.message, paged.stamp);
@@ -188,7 +193,7 @@ fn write(
         let (runs, payload) = entry.finish();
         put(&[&runs, &payload])?;
     }
-    progress.is_whole.store(true, Ordering::Release);
+    progress.is_complete.store(true, Ordering::Release);
     Ok(())
 }
 
@@ -200,17 +205,18 @@ fn has_file(reader: &Reader, chunk: &Chunk) -> bool {
 }
 
 #[derive(Default)]
-struct Builder {
+struct EntryBuilder {
     messages: Vec<u8>,
     places: Vec<(QueueId, MessageRef, Marks)>,
     runs: Vec<Run>,
-    /// The chunk of the sender that the last run is in: no run goes over its end.
-    within: u64,
+    /// The first sequence of the sender's chunk that contains the last run. A run never spans two chunks.
+    source_chunk: u64,
+    /// The number of messages in the entry, by queue.
     counts: FxHashMap<QueueId, u32>,
 }
 
-impl Builder {
-    fn add(&mut self, queue: QueueId, sequence: u64, within: u64, message: &queue::Message, stamp: Stamp) {
+impl EntryBuilder {
+    fn add(&mut self, queue: QueueId, sequence: u64, source_chunk: u64, message: &queue::Message, stamp: Stamp) {
         let start = u32::try_from(self.messages.len()).expect("entries are smaller than 4 GiB");
         self.messages.extend_from_slice(message.envelope());
         self.messages.extend_from_slice(message.properties());
@@ -228,8 +234,8 @@ impl Builder {
         self.places.push((queue, place, marks));
         let skip = self.counts.entry(queue).or_default();
         let follows = |run: &&mut Run| {
-            (run.queue, run.chunk.end(), self.within, run.chunk.enqueued_at_ms)
-                == (queue, sequence, within, stamp.enqueued_at_ms)
+            (run.queue, run.chunk.end(), self.source_chunk, run.chunk.enqueued_at_ms)
+                == (queue, sequence, source_chunk, stamp.enqueued_at_ms)
         };
         if let Some(run) = self.runs.last_mut().filter(follows) {
             run.chunk.count += 1;
@@ -250,7 +256,7 @@ impl Builder {
             };
             self.runs.push(Run { queue, chunk });
         }
-        self.within = within;
+        self.source_chunk = source_chunk;
         *skip += 1;
     }
 
@@ -273,54 +279,58 @@ impl Builder {
     }
 }
 
-/// A state that comes in.
+/// The receiver's side of a transfer.
 #[derive(Default)]
 pub(crate) struct Incoming {
     pub(crate) snapshot: Option<SnapshotId>,
+    /// The received bytes that do not form a complete part yet.
     input: BytesMut,
+    /// The encoded snapshot, which is the first part.
     state: Option<Bytes>,
-    /// Entries that were given to the log and are not on disk yet, in order.
-    waiting: VecDeque<(Index, Vec<Run>)>,
+    /// The entries that were submitted to the log and are not on disk yet, in order.
+    unwritten: VecDeque<(Index, Vec<Run>)>,
+    /// The local locations of the messages that are on disk.
     chunks: BTreeMap<QueueId, Vec<Chunk>>,
     pub(crate) streams: IncomingStreams,
-    /// Bytes that were taken in, and whether they are all.
+    /// The number of bytes received.
     pub(crate) received: u64,
-    pub(crate) is_whole: bool,
+    /// The last piece has arrived.
+    has_last_piece: bool,
 }
 
-/// What a peer sent is no state.
+/// A transfer is malformed, or its streams cannot be stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("cannot decode the snapshot received from another node")]
-pub(crate) struct Unreadable;
+pub(crate) struct InvalidTransfer;
 
 impl Incoming {
     pub(crate) fn new(snapshot: SnapshotId) -> Self {
         Self { snapshot: Some(snapshot), streams: IncomingStreams::new(snapshot.index.0), ..Self::default() }
     }
 
-    /// Takes a piece, and gives entries to the log, which says where they will be.
+    /// Decodes a piece, and passes each complete entry to `log`, which returns its index.
     pub(crate) fn take(
         &mut self,
         piece: &Bytes,
         last: bool,
         streams: &Streams,
         mut log: impl FnMut(Bytes) -> Index,
-    ) -> Result<(), Unreadable> {
+    ) -> Result<(), InvalidTransfer> {
         self.received += piece.len() as u64;
-        self.is_whole = last;
+        self.has_last_piece = last;
         self.input.extend_from_slice(piece);
         loop {
-            if self.streams.is_within() || self.input.starts_with(&MARK) {
-                let goes_on = self.streams.take(streams, &mut self.input).map_err(|error| {
+            if self.streams.has_partial_segment() || self.input.starts_with(&MARK) {
+                let has_progressed = self.streams.receive(streams, &mut self.input).map_err(|error| {
                     tracing::error!(%error, "cannot store a stream received from another node");
-                    Unreadable
+                    InvalidTransfer
                 })?;
-                if goes_on { continue } else { break }
+                if has_progressed { continue } else { break }
             }
             let Some(length) = self.input.first_chunk() else { break };
             let length = u32::from_le_bytes(*length) as usize;
             if length > MAX_PART_BYTES {
-                return Err(Unreadable);
+                return Err(InvalidTransfer);
             }
             if self.input.len() < 4 + length {
                 break;
@@ -332,18 +342,19 @@ impl Incoming {
                 continue;
             }
             let mut rest = &part[..];
-            let runs = read_runs(&mut rest).ok_or(Unreadable)?;
+            let runs = read_runs(&mut rest).ok_or(InvalidTransfer)?;
             let index = log(part.slice_ref(rest));
-            self.waiting.push_back((index, runs));
+            self.unwritten.push_back((index, runs));
         }
-        let is_cut = !self.input.is_empty() || self.streams.is_within();
-        if last && is_cut { Err(Unreadable) } else { Ok(()) }
+        let is_truncated = !self.input.is_empty() || self.streams.has_partial_segment();
+        if last && is_truncated { Err(InvalidTransfer) } else { Ok(()) }
     }
 
-    /// An entry is on disk there. Returns how many bytes of it are needed: none, if it came with another state.
+    /// Records the location of a written entry. Returns the bytes to retain, which are 0 for an entry of another
+    /// transfer.
     pub(crate) fn placed(&mut self, index: Index, location: Location) -> u64 {
         let mut bytes = 0;
-        let Some((_, runs)) = self.waiting.pop_front_if(|(waiting, _)| *waiting == index) else { return 0 };
+        let Some((_, runs)) = self.unwritten.pop_front_if(|(unwritten, _)| *unwritten == index) else { return 0 };
         for Run { queue, chunk } in runs {
             let (file, offset, length) = (location.file.to_raw(), location.offset, location.length);
             bytes += u64::from(chunk.bytes);
@@ -352,27 +363,27 @@ impl Incoming {
         bytes
     }
 
-    /// All that was taken in is on disk.
+    /// Whether all received entries are on disk.
     pub(crate) fn is_settled(&self) -> bool {
-        self.waiting.is_empty()
+        self.unwritten.is_empty()
     }
 
-    /// The same, and it is all that there is.
+    /// Whether the whole transfer has arrived and is on disk.
     pub(crate) fn is_complete(&self) -> bool {
-        self.is_whole && self.is_settled()
+        self.has_last_piece && self.is_settled()
     }
 
-    /// The replica, with its messages where they lie here.
-    pub(crate) fn finish(self) -> Result<(Restored, IncomingStreams), Unreadable> {
-        let mut restored =
-            replica_snapshot::decode(&self.state.ok_or(Unreadable)?, |_| follower_settings()).ok_or(Unreadable)?;
+    /// Returns the replica's new state, with the local locations of its messages.
+    pub(crate) fn finish(self) -> Result<(Restored, IncomingStreams), InvalidTransfer> {
+        let mut restored = replica_snapshot::decode(&self.state.ok_or(InvalidTransfer)?, |_| follower_settings())
+            .ok_or(InvalidTransfer)?;
         let queues: Vec<QueueId> = restored.shard.queues().map(|(queue, _)| queue).collect();
         for queue in queues {
             let runs = self.chunks.get(&queue).map_or(&[][..], Vec::as_slice);
             let machine = restored.shard.queue_mut(queue).expect("the key was listed above");
             machine.relocate(&|_| true, runs, &mut Vec::new(), &mut FxHashMap::default());
         }
-        self.streams.name_files(&mut restored.streams);
+        self.streams.set_generation(&mut restored.streams);
         Ok((restored, self.streams))
     }
 }

@@ -1,10 +1,10 @@
-//! The streams of a shard on their way to another node, behind its state and its messages.
+//! The last section of a full transfer: the segments of the shard's streams.
 //!
-//! Nothing is copied before: pieces are read from the segments when they are asked for, and written to segments when they come. So a stream of any length needs no
-//! memory, and no space but its own.
+//! The sender reads each piece directly from a segment, and the receiver writes it directly to one. A stream of any
+//! length therefore needs no buffer or temporary file.
 //!
 //! ```text
-//! u32 of ones │ stream, first offset, bytes (u64 each, little-endian) │ the segment as it lies on disk                     once for each segment
+//! for each segment: MARK │ stream, first offset, bytes (u64 each, little-endian) │ the segment file
 //! ```
 
 use std::io;
@@ -16,11 +16,11 @@ use stream::{Arrived, ArrivingSegment, StreamCopy, Streams};
 
 use crate::streams::states::StreamStates;
 
-/// In place of the length that other parts have.
+/// Starts a segment, in place of the length that starts the other parts.
 pub(crate) const MARK: [u8; 4] = [0xFF; 4];
-const HEAD_BYTES: usize = MARK.len() + 3 * 8;
+const HEADER_BYTES: usize = MARK.len() + 3 * 8;
 
-/// What goes to another node.
+/// The segments to send.
 #[derive(Debug, Default)]
 pub(crate) struct OutgoingStreams {
     copies: Vec<StreamCopy>,
@@ -29,29 +29,31 @@ pub(crate) struct OutgoingStreams {
 
 #[derive(Debug)]
 struct OutgoingSegment {
+    /// The index of its stream in `copies`.
     copy: usize,
+    /// Its index within that stream.
     number: usize,
-    head: [u8; HEAD_BYTES],
-    /// Where head and segment begin and end in all that is sent.
+    header: [u8; HEADER_BYTES],
+    /// The byte range of the header and the segment within this section.
     from: u64,
     to: u64,
 }
 
 impl OutgoingStreams {
-    /// These streams as they are now.
+    /// Records the current segments of these streams.
     pub(crate) fn of(streams: &Streams, ids: &[QueueId]) -> Self {
         let (mut copies, mut segments, mut end) = (Vec::new(), Vec::new(), 0);
         for id in ids {
             let Some(stream) = streams.find(id.0) else { continue };
             let copy = stream.copy();
             for (number, (first_offset, bytes)) in copy.segments().enumerate() {
-                let mut head = [0xFF; HEAD_BYTES];
-                for (place, field) in head[MARK.len()..].chunks_exact_mut(8).zip([id.0, first_offset, bytes]) {
+                let mut header = [0xFF; HEADER_BYTES];
+                for (place, field) in header[MARK.len()..].chunks_exact_mut(8).zip([id.0, first_offset, bytes]) {
                     place.copy_from_slice(&field.to_le_bytes());
                 }
                 let from = end;
-                end += HEAD_BYTES as u64 + bytes;
-                segments.push(OutgoingSegment { copy: copies.len(), number, head, from, to: end });
+                end += HEADER_BYTES as u64 + bytes;
+                segments.push(OutgoingSegment { copy: copies.len(), number, header, from, to: end });
             }
             copies.push(copy);
         }
@@ -62,27 +64,30 @@ impl OutgoingStreams {
         self.segments.is_empty()
     }
 
-    /// Bytes from there on, of one segment, and whether they are the last of all.
+    /// The piece at `offset`, and whether it is the last one. A piece never spans two segments.
     pub(crate) fn piece(&self, offset: u64, max_bytes: usize) -> io::Result<(Bytes, bool)> {
         let at = self.segments.partition_point(|segment| segment.to <= offset);
         let Some(segment) = self.segments.get(at) else { return Ok((Bytes::new(), true)) };
         let bytes = usize::try_from(segment.to - offset).unwrap_or(usize::MAX).min(max_bytes);
         let start = offset - segment.from;
-        let head = usize::try_from(start).ok().and_then(|start| segment.head.get(start..)).unwrap_or_default();
-        let head = &head[..head.len().min(bytes)];
-        let position = start.max(HEAD_BYTES as u64) - HEAD_BYTES as u64;
-        let rest = self.copies[segment.copy].read(segment.number, position, bytes - head.len())?;
+        let header = usize::try_from(start).ok().and_then(|start| segment.header.get(start..)).unwrap_or_default();
+        let header = &header[..header.len().min(bytes)];
+        let position = start.max(HEADER_BYTES as u64) - HEADER_BYTES as u64;
+        let rest = self.copies[segment.copy].read(segment.number, position, bytes - header.len())?;
         let is_last = at + 1 == self.segments.len() && offset + bytes as u64 == segment.to;
-        Ok(([head, &rest].concat().into(), is_last))
+        Ok(([header, &rest].concat().into(), is_last))
     }
 }
 
-/// What comes from another node.
+/// The received segments.
 #[derive(Debug, Default)]
 pub(crate) struct IncomingStreams {
-    /// Names the files: the place of the state in the log.
+    /// The index of the snapshot. It is part of the file names, which keeps them apart from the replica's current
+    /// files.
     generation: u64,
+    /// The incomplete segment, with its stream and its remaining bytes.
     current: Option<(QueueId, ArrivingSegment, u64)>,
+    /// The complete segments of each stream, in order.
     arrived: FxHashMap<QueueId, Vec<Arrived>>,
 }
 
@@ -91,8 +96,9 @@ impl IncomingStreams {
         Self { generation, ..Self::default() }
     }
 
-    /// Takes what belongs to a segment off the front. `false`: more has to come first, or something else follows.
-    pub(crate) fn take(&mut self, streams: &Streams, input: &mut BytesMut) -> io::Result<bool> {
+    /// Consumes a header or segment data from `input`. Returns `false` if it needs more input, or another kind of part
+    /// follows.
+    pub(crate) fn receive(&mut self, streams: &Streams, input: &mut BytesMut) -> io::Result<bool> {
         if let Some((_, segment, left)) = &mut self.current {
             let bytes = usize::try_from(*left).unwrap_or(usize::MAX).min(input.len());
             segment.write(&input[..bytes])?;
@@ -106,7 +112,7 @@ impl IncomingStreams {
             }
             return Ok(true);
         }
-        if !input.starts_with(&MARK) || input.len() < HEAD_BYTES {
+        if !input.starts_with(&MARK) || input.len() < HEADER_BYTES {
             return Ok(false);
         }
         input.advance(MARK.len());
@@ -119,17 +125,17 @@ impl IncomingStreams {
         Ok(true)
     }
 
-    /// Whether a segment is not complete.
-    pub(crate) fn is_within(&self) -> bool {
+    /// Whether a segment is incomplete.
+    pub(crate) fn has_partial_segment(&self) -> bool {
         self.current.is_some()
     }
 
-    /// The states that came, for the files that are here.
-    pub(crate) fn name_files(&self, states: &mut StreamStates) {
+    /// Makes the received stream positions refer to the received files.
+    pub(crate) fn set_generation(&self, states: &mut StreamStates) {
         states.iter_mut().for_each(|(_, state)| state.generation = self.generation);
     }
 
-    /// What came counts from now on.
+    /// Replaces the replica's streams with the received ones.
     pub(crate) fn install(mut self, streams: &Streams, states: &StreamStates) -> io::Result<()> {
         for (queue, state) in states {
             let arrived = self.arrived.remove(queue).unwrap_or_default();
@@ -138,7 +144,7 @@ impl IncomingStreams {
         Ok(())
     }
 
-    /// Nothing will come of it.
+    /// Deletes the complete segments of an aborted transfer.
     pub(crate) fn discard(self, streams: &Streams) {
         self.arrived.iter().for_each(|(queue, arrived)| streams.discard(queue.0, arrived));
     }
