@@ -21,6 +21,8 @@ use std::time::{Duration, Instant};
 pub const QUEUES: [&str; 5] = ["load 0", "load 1", "load 2", "load 3", "load 4"];
 const FANOUT: &str = "load.fanout";
 const TOPIC: &str = "load.topic";
+/// The body of the message with which a check finds the end of a queue.
+const END_MARKER: &str = "end";
 const PUBLISHERS: u64 = 3;
 /// Messages a publisher keeps unconfirmed.
 const WINDOW: usize = 100;
@@ -279,14 +281,21 @@ impl Books {
     ) -> Result<(), String> {
         let name = QUEUES[queue];
         let mut c = Wire::open(node);
-        let count = c.call(queue_declare(name).with(|m| m.durable = true)).message_count;
+        c.call(queue_declare(name).with(|m| m.durable = true));
         c.call(tx::Select {});
+        // The message count would miss the publishes of a killed node that are still being committed.
+        c.publish_with(publish("", name), BasicProperties::default().with_delivery_mode(2), END_MARKER);
+        c.call(tx::Commit {});
         c.call(consume(name, "check"));
         let fates = self.messages.entry(queue).or_default();
         let mut there = BTreeMap::new();
         let mut last_of: BTreeMap<u64, Id> = BTreeMap::new();
-        for _ in 0..count {
+        loop {
             let message = c.delivery();
+            if message.body == END_MARKER.as_bytes() {
+                c.send(ack(message.method.delivery_tag));
+                break;
+            }
             let id = id_in(&message.body).ok_or_else(|| format!("{name}: a body that nobody sent"))?;
             let publisher = id >> NUMBER_BITS;
             if !fates.contains_key(&id) {
