@@ -295,6 +295,7 @@ impl Process {
         if self.replicas[&group].machine.last_of(batch.client) >= batch.number {
             return Some(true);
         }
+        self.node.allow_append_batching(group, true);
         self.node.propose(group, batch.encode()).ok().map(|_| false)
     }
 

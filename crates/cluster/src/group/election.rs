@@ -97,7 +97,7 @@ impl Group {
     /// When [`Group::poll`] is due.
     pub(crate) fn deadline(&self) -> Option<Duration> {
         let renewal = self.needs_lease_renewal().then_some(self.renew_lease_at);
-        [self.campaign_at, self.lead_at, renewal].into_iter().flatten().min()
+        [self.campaign_at, self.lead_at, renewal, self.batcher.deadline()].into_iter().flatten().min()
     }
 
     pub(super) fn is_sole_voter(&self) -> bool {

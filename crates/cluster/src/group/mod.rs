@@ -4,6 +4,7 @@
 //! A group never blocks. Inputs change its state. [`Group::turn`] then submits writes to the log, and returns messages
 //! and events. Input that arrives during a sync forms the next turn.
 
+mod append_batching;
 mod cache;
 mod closing;
 mod disk;
@@ -37,6 +38,7 @@ use crate::{
     member::{Configuration, ConfigurationChange, MemberId},
 };
 
+pub(crate) use append_batching::ResponseTimes;
 pub use cache::PROPOSED_TAG;
 pub(crate) use cache::{Payload, kind, payload, raft_entry, tag};
 pub use closing::{AckMark, Removal, Tombstone, has_tombstone};
@@ -50,6 +52,7 @@ pub use replica_log::Fetch;
 pub(crate) use snapshots::{configured_at, make as make_snapshot};
 pub use superseded::TermStart;
 
+use append_batching::AppendBatcher;
 use divergence::Inherited;
 use first_election::FirstElection;
 use guard::Verdict;
@@ -103,6 +106,7 @@ pub(crate) struct Group {
     disk: Arc<Disk>,
     raft: RawNode<ReplicaLog>,
     writes: Writes,
+    batcher: AppendBatcher,
     /// The committed entries after `emitted`, with their locations on disk.
     pending: VecDeque<(RaftEntry, Location)>,
     /// The ID of the write that stores a new configuration. No later entry is emitted until it is on disk.
@@ -338,7 +342,10 @@ impl Group {
                 self.counts.empty_appends_received += u64::from(message.entries.is_empty());
             }
             MessageType::MsgAppendResponse if message.reject => self.counts.appends_refused += 1,
-            MessageType::MsgAppendResponse => self.counts.appends_taken += 1,
+            MessageType::MsgAppendResponse => {
+                self.counts.appends_taken += 1;
+                self.batcher.acknowledged(&message, now);
+            }
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote if !self.may_vote(&message, now) => return,
             MessageType::MsgTimeoutNow if !self.accepts_transfer(&message) => return,
             _ => {}

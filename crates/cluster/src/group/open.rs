@@ -137,6 +137,7 @@ impl Group {
             disk: Arc::clone(disk),
             raft,
             writes,
+            batcher: super::AppendBatcher::default(),
             pending: VecDeque::new(),
             configuration_write: None,
             emitted: applied,

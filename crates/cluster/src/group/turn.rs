@@ -245,6 +245,10 @@ impl Group {
                     // The response echoes this time, at which the lease starts.
                     message.context = self.stamp(now).encode().to_vec().into();
                 }
+                MessageType::MsgAppend => {
+                    self.batcher.send(message, now, &mut out.messages);
+                    continue;
+                }
                 MessageType::MsgTimeoutNow => self.timeout_now_sent = true,
                 MessageType::MsgSnapshot => out.messages.extend(self.probes_before(&message)),
                 _ => {}

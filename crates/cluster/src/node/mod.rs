@@ -25,8 +25,8 @@ use crate::{
     error::{ClusterError, ProposeError},
     event::{Event, Fault, Proposed},
     group::{
-        AckMark, AwaitedVoters, Disk, Fetch, Group, GroupCounts, GroupStart, Output, Payload, Removal, StartRisk,
-        Tombstone,
+        AckMark, AwaitedVoters, Disk, Fetch, Group, GroupCounts, GroupStart, Output, Payload, Removal, ResponseTimes,
+        StartRisk, Tombstone,
     },
     input::Malformed,
     member::{Configuration, ConfigurationChange, MemberId},
@@ -100,6 +100,7 @@ pub struct Node {
     /// The outputs of single-group turns that need a turn of the whole node.
     deferred: Deferred,
     peers: Peers,
+    response_times: ResponseTimes,
     /// The snapshot transfers in progress.
     transfers: Transfers,
     /// The outputs that the next turn returns.
@@ -149,6 +150,7 @@ impl Node {
             groups: BTreeMap::new(),
             deferred: Deferred::default(),
             peers: Peers::default(),
+            response_times: ResponseTimes::default(),
             transfers: Transfers::default(),
             outputs: Outputs::default(),
             reach: 0,
@@ -304,10 +306,13 @@ impl Node {
         if self.next_tick <= now {
             self.next_tick = now + self.config.tick;
         }
+        let mut response_times = std::mem::take(&mut self.response_times);
         self.each_group(|group, out| {
             group.poll(now);
+            group.flush_appends(&mut response_times, now, out);
             group.renew_lease(now, out);
         });
+        self.response_times = response_times;
         if ticks > 0 {
             self.poll_transfers(now);
             self.watch_disk(now);
@@ -463,6 +468,14 @@ impl Node {
     /// Nothing was proposed.
     pub fn propose_with_tail(&mut self, group: GroupId, bytes: Bytes, tail: Bytes) -> Result<Proposed, ProposeError> {
         self.group_mut(group).ok_or(ProposeError::NoGroup)?.propose(Payload { bytes, tail })
+    }
+
+    /// Lets a busy leader of this group delay, by a few milliseconds, the append messages for which no commit waits. It is off
+    /// when a group opens.
+    pub fn allow_append_batching(&self, group: GroupId, is_allowed: bool) {
+        if let Some(group) = self.groups.get(&group) {
+            group.lock().allow_append_batching(is_allowed);
+        }
     }
 
     /// Records the application's applied index.

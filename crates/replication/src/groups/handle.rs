@@ -53,6 +53,11 @@ impl GroupHandle {
         proposed.unwrap_or(Err(ProposeError::NoGroup))
     }
 
+    /// See [`Node::allow_append_batching`].
+    pub fn allow_append_batching(&self, is_allowed: bool) {
+        self.groups.inspect(|node| node.allow_append_batching(self.id, is_allowed));
+    }
+
     /// Reports that the state machine has applied the entries up to this index.
     pub fn applied(&self, up_to: Index) {
         self.groups.with_group(self.id, Mailbox::send, |group, _| group.applied(up_to));

@@ -156,8 +156,10 @@ impl Replica {
         let (Some(leader), mut cx) = self.split(clients) else { return };
         let now_ms = clock::now_ms();
         leader.end_turn(now_ms, &mut cx);
-        let Self { leader: Some(leader), state, .. } = self else { return };
+        let Self { leader: Some(leader), state, stream_appends, .. } = self else { return };
         leader.propose(now_ms, |entries, positions| {
+            // Stream consumers read from followers, and would see their lag.
+            state.group.allow_append_batching(!stream_appends.is_active(now_ms));
             let result = state.group.propose(entries, |position| positions.push_back(position));
             if let Err(ProposeError::Size) = result {
                 let shard = state.id.0;

@@ -17,14 +17,24 @@ use topology::ShardId;
 
 use crate::streams::convert;
 
+/// The streams of a shard are idle after this long without a message. Only a stream with a lower rate can meet append batching.
+const IDLE_AFTER_MS: u64 = 10_000;
+
 /// The open chunks of one entry.
 #[derive(Default)]
 pub(crate) struct StreamAppends {
     chunks: Vec<(QueueId, Arc<Stream>, ChunkBuilder)>,
     scratch: BytesMut,
+    /// The time of the last entry that had a stream message.
+    last_ms: Option<u64>,
 }
 
 impl StreamAppends {
+    /// Whether a stream of the shard has received a message within [`IDLE_AFTER_MS`].
+    pub(crate) fn is_active(&self, now_ms: u64) -> bool {
+        self.last_ms.is_some_and(|last_ms| now_ms.saturating_sub(last_ms) < IDLE_AFTER_MS)
+    }
+
     /// Adds a message to a stream's chunk. Returns `false` if the stream rejects it.
     ///
     /// # Errors
@@ -70,6 +80,7 @@ impl StreamAppends {
     pub(crate) fn finish(&mut self, now_ms: u64) -> io::Result<bool> {
         let mut has_new_segment = false;
         for (_, stream, chunk) in self.chunks.drain(..) {
+            self.last_ms = Some(now_ms);
             stream.append(chunk, now_ms.cast_signed())?;
             has_new_segment |= stream.take_new_segment();
         }

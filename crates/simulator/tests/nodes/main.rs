@@ -15,6 +15,7 @@
 //! | `partial_replication` | replicas that open and close |
 //! | `trials`, `changes_of_leader`, `held_back`, `catch_up_and_repair` | tests that inject a fault at a specific moment |
 
+mod append_batching;
 mod catch_up_and_repair;
 mod changes_of_leader;
 mod checker;
