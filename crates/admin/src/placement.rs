@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use cluster::Configuration;
 use node::placement::PublishedSettings;
 use serde_json::{Value, json};
-use storage::GroupId;
 
 use crate::Admin;
 
@@ -19,8 +18,7 @@ impl Admin {
         let published = PublishedSettings::read(directory, self.node.peers());
         let (nodes, rules, zone_tag) =
             (membership.nodes(), membership.placement_rules(), published.zone_tag(directory));
-        let views =
-            (0..=self.node.settings().durable_shards).filter_map(|group| self.node.groups().view(GroupId(group)));
+        let views = self.node.groups().ids().filter_map(|group| self.node.groups().view(group));
         let groups: Vec<Configuration> = views.map(|view| view.configuration).collect();
         let voters = groups.iter().map(|group| group.voters.len()).min().unwrap_or(0);
 

@@ -8,7 +8,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use cluster::{MAX_MEMBERS, MemberId};
-use inboxes::{ShardInput, ShardSlot};
+use inboxes::{ReplicaInput, ShardInput, ShardSlot};
 use parking_lot::{Mutex, RwLock};
 use queue::QueueId;
 use runtime::Mailbox;
@@ -187,6 +187,11 @@ impl ShardTable {
     /// The mailbox of a durable shard's task.
     pub fn durable_mailbox(&self, shard: ShardId) -> &Arc<Mailbox<ShardInput>> {
         self.mailbox(self.durable_slot(shard))
+    }
+
+    /// Sends an input to this node's replica of a shard.
+    pub fn send_to_replica(&self, shard: ShardId, input: ReplicaInput) {
+        self.durable_mailbox(shard).send(ShardInput::Replica(input));
     }
 
     pub(crate) fn broadcast(&self, input: impl Fn() -> ShardInput) {

@@ -12,10 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use durable::Capture;
-use inboxes::{ReplicaInput, ShardInput};
+use inboxes::ReplicaInput;
 use queue::QueueId;
 use storage::FileNumber;
-use tokio::sync::oneshot;
 use topology::{ConnectionId, ShardId};
 
 use crate::shards::Shards;
@@ -56,19 +55,9 @@ impl Shards {
     /// Starts a capture on each durable shard, and waits for the snapshots. The caller passes [`Shards::read_barrier`] before it
     /// finishes the captures.
     pub async fn start_captures(&self) -> Vec<Arc<Capture>> {
-        let (mut captures, mut snapshots) = (Vec::new(), Vec::new());
-        for shard_id in self.table().shard_ids() {
-            let (capture, (started, snapshot)) = (Arc::default(), oneshot::channel());
-            self.table()
-                .durable_mailbox(shard_id)
-                .send(ShardInput::Replica(ReplicaInput::Capture(Arc::downgrade(&capture), started)));
-            captures.push(capture);
-            snapshots.push(snapshot);
-        }
-        for snapshot in snapshots {
-            // A capture that has not started fails when it is finished.
-            let _ = snapshot.await;
-        }
+        let captures: Vec<Arc<Capture>> = self.table().shard_ids().map(|_| Arc::default()).collect();
+        // A capture that has not started fails when it is finished.
+        self.request_all_replicas(|id, done| ReplicaInput::Capture(Arc::downgrade(&captures[id.index()]), done)).await;
         captures
     }
 

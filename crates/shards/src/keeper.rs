@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use durable::{Files, Guard, shard_group};
-use inboxes::{ReplicaInput, ShardInput};
+use inboxes::ReplicaInput;
 use runtime::background;
 use rustc_hash::FxHashMap;
 use storage::{Admission, FileNumber, SegmentNumber, StorageError};
@@ -163,7 +163,7 @@ impl LogKeeper {
         // The other groups hold incoming transfers, which end by themselves.
         let is_shard = |id: &ShardId| id.index() < self.shards.table().shard_ids().len();
         for shard_id in groups.into_iter().filter_map(durable::group_shard).filter(is_shard) {
-            self.shards.table().durable_mailbox(shard_id).send(ShardInput::Replica(ReplicaInput::MakeSnapshot));
+            self.shards.table().send_to_replica(shard_id, ReplicaInput::MakeSnapshot);
         }
     }
 
@@ -174,8 +174,7 @@ impl LogKeeper {
     }
 
     fn send(&self, shard_id: ShardId, files: Files, guard: &Guard) {
-        let guard = Arc::clone(guard);
-        self.shards.table().durable_mailbox(shard_id).send(ShardInput::Replica(ReplicaInput::Compact { files, guard }));
+        self.shards.table().send_to_replica(shard_id, ReplicaInput::Compact { files, guard: Arc::clone(guard) });
     }
 
     fn in_background<F>(&mut self, failure: &'static str, work: F)

@@ -3,14 +3,12 @@
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use cluster::MemberId;
 use cluster::formation::Id;
 use cluster::link::{Established, HandshakeError, Local, Role};
 use storage::StorageError;
-use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinSet;
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::Membership;
@@ -19,13 +17,8 @@ use super::stored_formation::{Contacts, store_joined};
 use crate::settings::{ClusterSettings, is_name_of};
 use crate::start_error::StartError;
 use crate::transport::{
-    Credentials, HANDSHAKE_TIMEOUT, LinkError, Listeners, Reader, remote_commands, temporary_identity,
+    Credentials, FAILURE_PAUSE, HANDSHAKE_TIMEOUT, LinkError, Listeners, Reader, remote_commands, temporary_identity,
 };
-
-/// The most concurrent handshakes. Each holds a socket and half a kilobyte.
-const MAX_HANDSHAKES: usize = 16;
-/// The pause after a failed handshake or accept.
-const REFUSAL_PAUSE: Duration = Duration::from_secs(1);
 
 /// A node that has connected and knows the secret.
 #[derive(Debug)]
@@ -121,22 +114,9 @@ impl Membership {
 pub async fn asked_to_join(settings: &ClusterSettings) -> Result<Caller, StartError> {
     let credentials = Credentials::load(settings)?;
     let Some(address) = settings.listen else { return std::future::pending().await };
-    let cannot_listen = |source| StartError::Listen { address, source };
-    let listener = TcpListener::bind(address).await.map_err(cannot_listen)?;
-    let listener = Listeners::new(listener, settings.alternate_port).await;
+    let listeners = Listeners::bind(address, settings.alternate_port).await?;
     let local = temporary_identity(settings)?;
-    let mut handshakes = JoinSet::new();
-    loop {
-        tokio::select! {
-            accepted = listener.accept(), if handshakes.len() < MAX_HANDSHAKES => match accepted {
-                Ok((socket, peer)) => _ = handshakes.spawn(identify(socket, peer, credentials.clone(), local.clone())),
-                Err(_) => tokio::time::sleep(REFUSAL_PAUSE).await,
-            },
-            Some(caller) = handshakes.join_next() => if let Ok(Some(caller)) = caller {
-                return Ok(caller);
-            },
-        }
-    }
+    Ok(listeners.accept_until(|socket, peer| identify(socket, peer, credentials.clone(), local.clone())).await)
 }
 
 /// Returns `None` if the caller is not a node, or has another secret.
@@ -159,7 +139,7 @@ async fn identify(socket: TcpStream, peer: SocketAddr, credentials: Credentials,
             } else {
                 tracing::debug!(%peer, %error, "inter-node handshake failed");
             }
-            tokio::time::sleep(REFUSAL_PAUSE).await;
+            tokio::time::sleep(FAILURE_PAUSE).await;
             None
         }
         Err(_) => None,

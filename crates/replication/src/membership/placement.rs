@@ -91,7 +91,7 @@ impl Membership {
         let metadata_replicas: Vec<MemberId> = members.iter().copied().chain(needed).collect();
         *map = Arc::new(ShardMap { assignments, members, is_partial: rules.is_partial });
         self.groups.with_node(|node, _| {
-            for (group, Assignment { voters, leader }) in (0..).map(GroupId).zip(&map.assignments) {
+            for (group, Assignment { voters, leader }) in self.groups.ids().zip(&map.assignments) {
                 let replicas =
                     if group == METADATA { &metadata_replicas } else { map.replicas(group).unwrap_or_default() };
                 node.set_members(group, voters.clone(), replicas.to_vec());
@@ -127,12 +127,12 @@ impl Membership {
     /// group. The result is also `true` while the placement is unknown.
     pub fn has_joining_voter(&self) -> bool {
         let (assignments, connected) = (self.shard_map().assignments.clone(), self.peers.connected());
-        let is_waiting = |(group, assignment): (u32, &Assignment)| {
-            let voters = self.groups.view(GroupId(group)).map(|view| view.configuration.voters).unwrap_or_default();
+        let is_waiting = |(group, assignment): (GroupId, &Assignment)| {
+            let voters = self.groups.view(group).map(|view| view.configuration.voters).unwrap_or_default();
             voters.contains(&self.peers.me())
                 && assignment.voters.iter().any(|it| connected.contains(it) && !voters.contains(it))
         };
-        assignments.is_empty() || (0..).zip(&assignments).any(is_waiting)
+        assignments.is_empty() || self.groups.ids().zip(&assignments).any(is_waiting)
     }
 
     /// Moves the votes of members that have been down for too long to other nodes, and returns them after a reconnect.

@@ -10,8 +10,15 @@ use std::pin::pin;
 use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use crate::start_error::StartError;
+
+/// The most concurrent handshakes of a node that runs no links. Each holds a socket and half a kilobyte.
+const MAX_HANDSHAKES: usize = 16;
+/// The pause after a failed handshake or accept.
+pub(crate) const FAILURE_PAUSE: Duration = Duration::from_secs(1);
 /// How long the usual port may take before the alternate port is tried as well. A firewall may drop packets silently.
 const FALLBACK_DELAY: Duration = Duration::from_millis(250);
 
@@ -55,6 +62,30 @@ impl Listeners {
             }
         }
         Self { usual, alternate }
+    }
+
+    pub(crate) async fn bind(address: SocketAddr, alternate_port: Option<u16>) -> Result<Self, StartError> {
+        let usual = TcpListener::bind(address).await.map_err(|source| StartError::Listen { address, source })?;
+        Ok(Self::new(usual, alternate_port).await)
+    }
+
+    /// Runs `handshake` for each connection, until one returns a value.
+    pub(crate) async fn accept_until<T: Send + 'static, F>(self, handshake: impl Fn(TcpStream, SocketAddr) -> F) -> T
+    where
+        F: Future<Output = Option<T>> + Send + 'static,
+    {
+        let mut handshakes = JoinSet::new();
+        loop {
+            tokio::select! {
+                accepted = self.accept(), if handshakes.len() < MAX_HANDSHAKES => match accepted {
+                    Ok((socket, peer)) => _ = handshakes.spawn(handshake(socket, peer)),
+                    Err(_) => tokio::time::sleep(FAILURE_PAUSE).await,
+                },
+                Some(result) = handshakes.join_next() => if let Ok(Some(value)) = result {
+                    return value;
+                },
+            }
+        }
     }
 
     pub(crate) async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {

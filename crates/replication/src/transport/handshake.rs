@@ -177,25 +177,23 @@ pub(crate) async fn handshake(
         Side::CliListener => Handshake::new(Role::Listener, local, secret, nonce),
     };
     let mut buffer = [0; 1024];
+    let mut result: Result<Option<Established>, HandshakeError> = Ok(None);
     loop {
-        while let Some(bytes) = handshake.output() {
-            writer.write_all(&bytes).await?;
-        }
-        writer.flush().await?;
-        let count = reader.read(&mut buffer).await?;
-        if count == 0 {
-            return Err(std::io::Error::other("the peer closed the connection").into());
-        }
-        let result = handshake.input(&buffer[..count]);
-        if side == Side::CliListener && handshake.is_peer_a_node() {
-            return Err(std::io::Error::other("the broker is stopped").into());
-        }
+        // The peer receives the last output even if the handshake has failed.
         while let Some(bytes) = handshake.output() {
             writer.write_all(&bytes).await?;
         }
         writer.flush().await?;
         if let Some(established) = result? {
             return Ok(established);
+        }
+        let count = reader.read(&mut buffer).await?;
+        if count == 0 {
+            return Err(std::io::Error::other("the peer closed the connection").into());
+        }
+        result = handshake.input(&buffer[..count]);
+        if side == Side::CliListener && handshake.is_peer_a_node() {
+            return Err(std::io::Error::other("the broker is stopped").into());
         }
     }
 }

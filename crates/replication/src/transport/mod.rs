@@ -5,7 +5,7 @@ mod handshake;
 mod link;
 pub(crate) mod remote_commands;
 
-pub(crate) use self::alternate_port::Listeners;
+pub(crate) use self::alternate_port::{FAILURE_PAUSE, Listeners};
 pub use self::handshake::Credentials;
 pub(crate) use self::handshake::{HANDSHAKE_TIMEOUT, LinkError, Reader, Side, Writer, handshake, temporary_identity};
 pub(crate) use self::link::{CloseOnDrop, Link};

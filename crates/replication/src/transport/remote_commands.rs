@@ -3,26 +3,21 @@
 use std::io::{self, Cursor};
 use std::net::SocketAddr;
 use std::sync::OnceLock;
-use std::time::Duration;
 
 use cluster::link::{Established, HandshakeError, Local};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::mpsc;
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::alternate_port::Listeners;
+use super::alternate_port::{FAILURE_PAUSE, Listeners};
 use super::handshake::{Credentials, HANDSHAKE_TIMEOUT, LinkError, Reader, Side, Writer, temporary_identity};
 use crate::settings::ClusterSettings;
 use crate::start_error::StartError;
 
 /// The most authenticated connections that wait to be served. A further one is closed.
 const MAX_WAITING: usize = 64;
-/// The most handshakes that a stopped node runs at a time. Each holds a socket.
-const MAX_HANDSHAKES: usize = 16;
-/// The pause after a wrong secret or a failed accept.
-const FAILURE_PAUSE: Duration = Duration::from_secs(1);
 
 /// The process has one control server, which outlives the brokers and listeners that pass connections to it.
 static SERVER: OnceLock<mpsc::Sender<CommandConnection>> = OnceLock::new();
@@ -77,24 +72,14 @@ impl CommandConnection {
         address: SocketAddr,
     ) -> Result<JoinHandle<()>, StartError> {
         let (credentials, local) = (Credentials::load(settings)?, temporary_identity(settings)?);
-        let listener = TcpListener::bind(address).await.map_err(|source| StartError::Listen { address, source })?;
-        let listener = Listeners::new(listener, settings.alternate_port).await;
-        Ok(tokio::spawn(async move {
-            let mut handshakes = JoinSet::new();
-            loop {
-                tokio::select! {
-                    accepted = listener.accept(), if handshakes.len() < MAX_HANDSHAKES => match accepted {
-                        Ok((socket, peer)) => _ = handshakes.spawn(authenticate(socket, peer, credentials.clone(), local.clone())),
-                        Err(_) => tokio::time::sleep(FAILURE_PAUSE).await,
-                    },
-                    Some(_) = handshakes.join_next() => {}
-                }
-            }
-        }))
+        let listeners = Listeners::bind(address, settings.alternate_port).await?;
+        let handshake = move |socket, peer| authenticate(socket, peer, credentials.clone(), local.clone());
+        Ok(tokio::spawn(listeners.accept_until(handshake)))
     }
 }
 
-async fn authenticate(socket: TcpStream, peer: SocketAddr, credentials: Credentials, local: Local) {
+/// Returns `None`, so that the listener continues.
+async fn authenticate(socket: TcpStream, peer: SocketAddr, credentials: Credentials, local: Local) -> Option<()> {
     match timeout(HANDSHAKE_TIMEOUT, credentials.open_as(socket, Side::CliListener, local)).await {
         Ok(Ok((reader, writer, established))) => accept(peer, reader, writer, established),
         Ok(Err(LinkError::Refused(error @ HandshakeError::Secret))) => {
@@ -103,6 +88,7 @@ async fn authenticate(socket: TcpStream, peer: SocketAddr, credentials: Credenti
         }
         Ok(Err(_)) | Err(_) => {}
     }
+    None
 }
 
 /// Passes a connection from the CLI to the control server.

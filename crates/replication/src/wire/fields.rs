@@ -135,15 +135,17 @@ impl<'a> Reader<'a> {
 
     pub(super) fn bytes(&mut self) -> Read<&'a [u8]> {
         let length = self.as_()?;
+        self.take(length)
+    }
+
+    fn take(&mut self, length: usize) -> Read<&'a [u8]> {
         let (bytes, rest) = self.rest.split_at_checked(length)?;
         self.rest = rest;
         Some(bytes)
     }
 
     pub(super) fn reply_key(&mut self) -> Read<[u8; 22]> {
-        let (key, rest) = self.rest.split_first_chunk()?;
-        self.rest = rest;
-        Some(*key)
+        self.take(22)?.try_into().ok()
     }
 
     pub(super) fn utf8(&mut self) -> Read<&'a str> {
@@ -214,9 +216,7 @@ impl<'a> Reader<'a> {
 
     pub(super) fn text(&mut self) -> Read<Box<str>> {
         let length = self.byte()?;
-        let (text, rest) = self.rest.split_at_checked(length.into())?;
-        self.rest = rest;
-        Some(std::str::from_utf8(text).ok()?.into())
+        Some(std::str::from_utf8(self.take(length.into())?).ok()?.into())
     }
 
     pub(super) fn all(&mut self) -> Bytes {

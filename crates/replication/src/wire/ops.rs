@@ -103,8 +103,7 @@ pub(super) fn put_op(out: &mut Writer, op: &Op, buffers: &[Bytes]) {
             out.byte(32 + u8::from(has_attempts));
             out.number(*enqueued_at_ms);
             if has_attempts {
-                out.number(attempts.acquired.into());
-                out.number(attempts.failed.into());
+                out.attempts(*attempts);
             }
         }
         Op::Pick { queue, mover, sequences, token } => {
@@ -149,8 +148,7 @@ pub(super) fn read_op(input: &mut Reader<'_>) -> Read<Op> {
     }
     if let 32 | 33 = kind {
         let enqueued_at_ms = input.number()?;
-        let attempts =
-            if kind == 33 { Attempts { acquired: input.as_()?, failed: input.as_()? } } else { Attempts::default() };
+        let attempts = if kind == 33 { input.attempts()? } else { Attempts::default() };
         return Some(Op::Restore { enqueued_at_ms, attempts });
     }
     let queue = QueueId(input.number()?);

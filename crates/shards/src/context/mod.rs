@@ -17,7 +17,8 @@ use queue::{Letter, Op, QueueId};
 use replication::{DataLoss, Groups, Membership, MetadataHandle, Peers, ShardTable};
 use runtime::{Failure, Mailbox, MessageMemory, background, clock};
 use rustc_hash::FxHashSet;
-use topology::QueueRecord;
+use tokio::sync::oneshot;
+use topology::{QueueRecord, ShardId};
 
 use self::body_cache::BodyCache;
 use self::dead_letter_sources::DeadLetterSources;
@@ -81,7 +82,7 @@ pub struct ShardContext {
 
 /// Runs disk I/O on a background thread. Never completes if the runtime shuts down first.
 pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    let (done, result) = tokio::sync::oneshot::channel();
+    let (done, result) = oneshot::channel();
     background::run(move || drop(done.send(work())));
     match result.await {
         Ok(result) => result,
@@ -189,18 +190,19 @@ impl ShardContext {
 
     /// Waits until the durable shards have proposed their remaining entries.
     pub async fn flush(&self) {
-        let flushed: Vec<_> = self
-            .table()
-            .shard_ids()
-            .map(|shard_id| {
-                let (done, flushed) = tokio::sync::oneshot::channel();
-                self.table().durable_mailbox(shard_id).send(ShardInput::Replica(ReplicaInput::Flush(done)));
-                flushed
-            })
-            .collect();
-        for flushed in flushed {
-            // A shard that is gone has nothing left to write.
-            let _ = flushed.await;
+        self.request_all_replicas(|_, done| ReplicaInput::Flush(done)).await;
+    }
+
+    /// Sends a request to each durable shard, and waits until all have answered or dropped it.
+    pub(crate) async fn request_all_replicas(&self, request: impl Fn(ShardId, oneshot::Sender<()>) -> ReplicaInput) {
+        let mut responses = Vec::new();
+        for shard in self.table.shard_ids() {
+            let (done, response) = oneshot::channel();
+            self.table.send_to_replica(shard, request(shard, done));
+            responses.push(response);
+        }
+        for response in responses {
+            let _ = response.await;
         }
     }
 

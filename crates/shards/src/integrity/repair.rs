@@ -15,7 +15,7 @@ use std::time::Duration;
 use durable::moving::{self, Repair};
 use durable::stored::missing_files;
 use durable::{Guard, Reader};
-use inboxes::{MetadataInput, ReplicaInput, ShardInput};
+use inboxes::{MetadataInput, ReplicaInput};
 use storage::{FileId, FileKind, StorageError};
 use tokio::time::Instant;
 use topology::ShardId;
@@ -156,9 +156,8 @@ async fn move_messages(shards: &Arc<Shards>, shard_id: ShardId, file: FileId) {
     if !is_complete {
         moving::discard(&reader, &moved);
     }
-    let moved =
-        ShardInput::Replica(ReplicaInput::Moved { moved: is_complete.then_some(moved), guard: Guard::default() });
-    shards.table().durable_mailbox(shard_id).send(moved);
+    let moved = is_complete.then_some(moved);
+    shards.table().send_to_replica(shard_id, ReplicaInput::Moved { moved, guard: Guard::default() });
 }
 
 enum Copied {

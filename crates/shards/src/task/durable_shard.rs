@@ -67,7 +67,7 @@ impl SharedTask {
         context.table().set_replica(id, None);
         // The replica first handles the last events of its group.
         let (done, handled) = tokio::sync::oneshot::channel();
-        context.table().durable_mailbox(id).send(ShardInput::Replica(ReplicaInput::Flush(done)));
+        context.table().send_to_replica(id, ReplicaInput::Flush(done));
         handled.await.ok()?;
         loop {
             if let ShardTask { replica, clients, .. } = &mut *self.0.lock()
