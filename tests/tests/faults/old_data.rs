@@ -350,6 +350,23 @@ fn term_starts_and_the_record_of_a_truncation_are_read() {
     assert!(!cluster.node(0).log().contains("cannot read"), "{}", cluster.node(0).log());
 }
 
+/// Four nodes kept three replicas per shard. Node `d` has a tombstone for the shard of `events`.
+#[test]
+fn closed_replicas_reopen_from_their_tombstones() {
+    let cluster = Cluster::start_many(&vec![WITH_STREAMS.to_owned(); 4], |setup| {
+        let data = setup.data_dir.as_ref().expect("each node has a directory");
+        unpack("tombstones", &data.file_name().expect("it is named after its node").to_string_lossy(), data);
+    });
+    let opened = || (0..4).map(|node| cluster.node(node).log().matches("opened a replica").count()).sum::<usize>();
+    eventually("each shard gets its fourth replica", || opened() == 12);
+    eventually("the replicas catch up", || cluster.status(3).matches("has all data").count() == 4);
+    Wire::open(cluster.node(3)).has_ready("orders", 3);
+    // A stream consumer reads the replica of its own node.
+    let mut client = StreamClient::open(cluster.node(3));
+    client.subscribe(0, "events", OffsetSpec::First, 10, &[]);
+    assert_eq!(client.messages(3).iter().map(|(offset, _)| *offset).collect::<Vec<_>>(), [0, 1, 2]);
+}
+
 /// The sessions `early` and `late` have the same state. That of the first is in the metadata snapshot, and that of the second in the log.
 #[test]
 fn mqtt_sessions_wills_and_retained_messages_are_restored() {
