@@ -133,7 +133,8 @@ impl Admin {
     pub async fn stream_copies(&mut self, vhost: &str, name: &str) -> Result<Vec<Row>, AdminError> {
         let record = self.find_stream(vhost, name)?;
         let request = Request::StreamCopy { vhost: vhost.into(), stream: name.into() };
-        let mut rows = self.with_others(vec![self.own_stream_copy(&record)], &request).await;
+        let own = self.require_replica(&record).ok().map(|()| self.own_stream_copy(&record));
+        let mut rows = self.with_others(own.into_iter().collect(), &request).await;
         rows.sort_by(|one, other| one["node"].as_str().cmp(&other["node"].as_str()));
         Ok(rows)
     }
