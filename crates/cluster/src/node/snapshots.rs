@@ -1,16 +1,16 @@
-//! Snapshots under way: the leader's side and the receiver's. Contents are the user's; here are order, credit, and what
-//! happens when a link, a leader or a patience ends.
+//! Both sides of a snapshot transfer: ordering, flow control, retries and timeouts. The application defines the
+//! contents.
 //!
 //! ```text
 //! leader                                   receiver
-//!   user: offer_snapshot
-//!   Offer ───────────────────────────────▶ user: SnapshotOffered, accept_snapshot(have, offset)
-//!   user: PieceWanted(have)  ◀──────────── Accept
-//!   user: snapshot_piece
-//!   Piece ───────────────────────────────▶ user: SnapshotPiece, snapshot_stored
+//!   app:  offer_snapshot
+//!   Offer ───────────────────────────────▶ app:  SnapshotOffered, accept_snapshot(have, offset)
+//!   app:  PieceWanted(have)  ◀──────────── Accept
+//!   app:  snapshot_piece
+//!   Piece ───────────────────────────────▶ app:  SnapshotPiece, snapshot_stored
 //!   more, within a window    ◀──────────── Stored
-//!   ...                                    the last is stored: raft takes it, the log begins anew
-//!   raft goes on with entries ◀─────────── Stored(done), and raft's own acknowledgement
+//!   ...                                    the last is stored: Raft replaces the log
+//!   Raft resumes its appends  ◀─────────── Stored(done), and raft's own acknowledgement
 //! ```
 
 use std::time::Duration;
@@ -21,7 +21,10 @@ use storage::{GroupId, Index, Term};
 
 use super::{
     Node,
-    transfer::{AGAIN, GIVE_UP, KEEP_OFFER, Offer, PIECE_BYTES, Receiving, STORE_RETRY_DELAY, Sending, WINDOW_BYTES},
+    transfer::{
+        IDLE_TIMEOUT, OFFER_TTL, Offer, PIECE_BYTES, RETRY_INTERVAL, Receiving, STORE_RETRY_DELAY, Sending,
+        WINDOW_BYTES,
+    },
 };
 use crate::{
     event::{Event, SnapshotId},
@@ -31,10 +34,11 @@ use crate::{
 };
 
 impl Node {
-    // ---- the user of the sending side ---------------------------------------------------------------------------------
+    // ---- the sender's application
+    // -------------------------------------------------------------------------------------
 
-    /// Answers [`Event::SnapshotWanted`]: the user has frozen a view of its state as it is at `index`, which it has applied.
-    /// It keeps the view until [`Event::SnapshotReleased`]. `None`: nobody needs it any more.
+    /// Answers [`Event::SnapshotWanted`] with a snapshot at the applied `index`. The application keeps it until
+    /// [`Event::SnapshotReleased`]. Returns `None` if it is no longer needed.
     pub fn offer_snapshot(&mut self, group: GroupId, index: Index, now: Duration) -> Option<SnapshotId> {
         self.transfers.wanted.remove(&group);
         let snapshot = self.group_mut(group)?.offer(index)?;
@@ -42,7 +46,7 @@ impl Node {
         Some(snapshot)
     }
 
-    /// Answers [`Event::PieceWanted`] with what follows `offset`. What comes late, or twice, is ignored.
+    /// Answers [`Event::PieceWanted`] with the bytes at `offset`. A stale or duplicate piece is ignored.
     pub fn snapshot_piece(
         &mut self,
         group: GroupId,
@@ -53,18 +57,18 @@ impl Node {
         last: bool,
     ) {
         let Some(sending) = self.transfers.sending.get_mut(&(group, to)) else { return };
-        if sending.snapshot != snapshot || sending.sent != offset || !sending.asked || sending.finished {
+        if sending.snapshot != snapshot || sending.sent != offset || !sending.piece_requested || sending.finished {
             return;
         }
-        sending.asked = false;
+        sending.piece_requested = false;
         sending.sent += bytes.len() as u64;
         sending.finished = last;
         let piece = SnapshotMessage::Piece { snapshot, offset, last, bytes };
         self.outputs.sends.push((to, wire::encode_snapshot(group, &piece)));
-        self.ask_for_piece(group, to);
+        self.request_piece(group, to);
     }
 
-    /// The user cannot produce the snapshot on offer. Its transfers end, and [`Event::SnapshotWanted`] asks for a new one.
+    /// The application cannot produce the snapshot on offer. Its transfers end, and [`Event::SnapshotWanted`] asks for a new one.
     pub fn abandon_snapshot(&mut self, group: GroupId, snapshot: SnapshotId) {
         if self.transfers.offers.get(&group).is_none_or(|offer| offer.snapshot != snapshot) {
             return;
@@ -72,7 +76,7 @@ impl Node {
         self.release_offer(group);
         let sending = self.transfers.sending.keys().filter(|(of, _)| *of == group);
         let receivers: Vec<MemberId> = sending.map(|(_, to)| *to).collect();
-        receivers.into_iter().for_each(|to| self.give_up_sending(group, to));
+        receivers.into_iter().for_each(|to| self.abort_sending(group, to));
     }
 
     fn release_offer(&mut self, group: GroupId) {
@@ -82,22 +86,23 @@ impl Node {
         }
     }
 
-    fn ask_for_piece(&mut self, group: GroupId, to: MemberId) {
+    fn request_piece(&mut self, group: GroupId, to: MemberId) {
         let Some(sending) = self.transfers.sending.get_mut(&(group, to)) else { return };
         let full = sending.sent - sending.stored >= WINDOW_BYTES;
-        if sending.asked || sending.finished || !sending.accepted || full {
+        if sending.piece_requested || sending.finished || !sending.accepted || full {
             return;
         }
-        sending.asked = true;
+        sending.piece_requested = true;
         let (snapshot, offset, have) = (sending.snapshot, sending.sent, sending.have.take());
         let event = Event::PieceWanted { to, snapshot, offset, max_bytes: PIECE_BYTES, have };
         self.outputs.events.push((group, event));
     }
 
-    // ---- the user of the receiving side -------------------------------------------------------------------------------
+    // ---- the receiver's application
+    // -----------------------------------------------------------------------------------
 
-    /// Answers [`Event::SnapshotOffered`]. `offset` bytes of this very snapshot are stored already (0, unless it was begun
-    /// before); `have` tells the sender's user what of the state need not be sent, at most 1 MiB.
+    /// Answers [`Event::SnapshotOffered`]. An interrupted transfer of the same snapshot resumes at `offset`. `have`
+    /// describes the data that the sender can omit, in at most 1 MiB.
     pub fn accept_snapshot(&mut self, group: GroupId, snapshot: SnapshotId, offset: u64, have: Bytes, now: Duration) {
         let Some(receiving) = self.transfers.receiving.get_mut(&group) else { return };
         if receiving.snapshot != snapshot || receiving.accepted {
@@ -105,17 +110,17 @@ impl Node {
         }
         (receiving.accepted, receiving.have) = (true, have);
         (receiving.received, receiving.stored) = (offset, offset);
-        self.say_accept(group, now);
+        self.send_accept(group, now);
     }
 
-    /// So many bytes of a snapshot that comes in are stored, durably if it is all.
+    /// Acknowledges the bytes up to `offset`. The whole snapshot must be durable before its end is acknowledged.
     pub fn snapshot_stored(&mut self, group: GroupId, snapshot: SnapshotId, offset: u64, now: Duration) {
         let Some(receiving) = self.transfers.receiving.get_mut(&group) else { return };
         if receiving.snapshot != snapshot || offset < receiving.stored || offset > receiving.received {
             return;
         }
         receiving.stored = offset;
-        receiving.heard_at = now;
+        receiving.active_at = now;
         if !receiving.complete || receiving.stored < receiving.received {
             let stored = SnapshotMessage::Stored { snapshot, offset, done: false };
             return self.outputs.sends.push((snapshot.maker, wire::encode_snapshot(group, &stored)));
@@ -128,11 +133,11 @@ impl Node {
         let taken = self.group_mut(group).is_some_and(|group| group.install(snapshot, term, contents));
         if !taken {
             self.drop_receiving(group);
-            self.say_done(group, snapshot);
+            self.send_done(group, snapshot);
         }
     }
 
-    /// The user cannot store the snapshot. After a delay, the transfer is dropped, and the leader's next offer starts it again.
+    /// The application cannot store the snapshot. After a delay, the transfer is dropped, and the leader's next offer starts it again.
     pub fn snapshot_store_failed(&mut self, group: GroupId, snapshot: SnapshotId, now: Duration) {
         let receiving = self.transfers.receiving.get_mut(&group);
         if let Some(receiving) = receiving.filter(|it| it.snapshot == snapshot && !it.installing) {
@@ -142,7 +147,7 @@ impl Node {
 
     // ---- raft ---------------------------------------------------------------------------------------------------------
 
-    /// Raft wants to send what is on offer.
+    /// Starts a transfer for Raft's `MsgSnapshot`.
     pub(super) fn send_snapshot(&mut self, group: GroupId, mut message: Message, now: Duration) {
         let Some(to) = MemberId::from_raw(message.to) else { return };
         let contents = message.take_snapshot();
@@ -151,7 +156,7 @@ impl Node {
         let known = self.transfers.offers.get_mut(&group).filter(|offer| offer.snapshot == snapshot);
         match known {
             Some(offer) => offer.used_at = now,
-            None => return self.give_up_sending(group, to),
+            None => return self.abort_sending(group, to),
         }
         let sending = Sending {
             snapshot,
@@ -161,13 +166,13 @@ impl Node {
             have: None,
             sent: 0,
             stored: 0,
-            asked: false,
+            piece_requested: false,
             finished: false,
-            heard_at: now,
-            said_at: now,
+            active_at: now,
+            sent_at: now,
         };
         self.transfers.sending.insert((group, to), sending);
-        self.say_offer(group, to);
+        self.send_offer(group, to);
     }
 
     pub(super) fn snapshot_installed(&mut self, group: GroupId, index: Index, now: Duration) {
@@ -175,7 +180,7 @@ impl Node {
         let snapshot = receiving.snapshot;
         if snapshot.index == index {
             self.transfers.receiving.remove(&group);
-            self.say_done(group, snapshot);
+            self.send_done(group, snapshot);
         }
         self.balanced_at = now;
     }
@@ -185,7 +190,7 @@ impl Node {
         self.transfers.sending.retain(|(of, _), _| *of != group);
     }
 
-    /// Lets the user hear only once that a snapshot is wanted, and not while there is one.
+    /// Drops an [`Event::SnapshotWanted`] if one is unanswered, or a snapshot is on offer.
     pub(super) fn filter_wanted(&mut self, now: Duration) {
         let (wanted, offers) = (&mut self.transfers.wanted, &self.transfers.offers);
         self.outputs.events.retain(|(group, event)| match event {
@@ -214,13 +219,13 @@ impl Node {
                 sending.accepted = true;
                 sending.have = Some(have);
                 (sending.sent, sending.stored) = (offset, offset);
-                (sending.asked, sending.finished) = (false, false);
-                sending.heard_at = now;
-                self.ask_for_piece(group, peer);
+                (sending.piece_requested, sending.finished) = (false, false);
+                sending.active_at = now;
+                self.request_piece(group, peer);
             }
             SnapshotMessage::Refuse { snapshot } => {
                 if self.transfers.sending.get(&(group, peer)).is_some_and(|sending| sending.snapshot == snapshot) {
-                    self.give_up_sending(group, peer);
+                    self.abort_sending(group, peer);
                     // A member that was removed and added again never accepts a snapshot from before its removal.
                     let outdated = self.group_mut(group).filter(|it| snapshot.index.0 < it.configured_at());
                     let Some(members) = outdated.map(|it| it.configuration().members()) else { return };
@@ -238,7 +243,7 @@ impl Node {
                 }
                 receiving.received += bytes.len() as u64;
                 receiving.complete = last;
-                receiving.heard_at = now;
+                receiving.active_at = now;
                 self.outputs.events.push((group, Event::SnapshotPiece { snapshot, offset, bytes, last }));
             }
             SnapshotMessage::Stored { snapshot, offset, done } => {
@@ -247,12 +252,12 @@ impl Node {
                     return;
                 }
                 sending.stored = sending.stored.max(offset.min(sending.sent));
-                sending.heard_at = now;
+                sending.active_at = now;
                 if done {
                     self.transfers.sending.remove(&(group, peer));
                     self.with_group(group, |group, _| group.snapshot_sent(peer, true));
                 } else {
-                    self.ask_for_piece(group, peer);
+                    self.request_piece(group, peer);
                 }
             }
         }
@@ -269,15 +274,15 @@ impl Node {
     ) {
         let Some(member) = self.groups.get(&group) else { return };
         if !configuration.contains(self.me) || member.lock().removal_index().is_some_and(|it| snapshot.index.0 < it) {
-            return self.say_refuse(group, snapshot);
+            return self.send_refusal(group, snapshot);
         }
         let checked = member.lock().check_snapshot_history(snapshot, term);
         if let Err(fault) = checked {
             self.with_group(group, |group, out| group.fail(fault, out));
-            return self.say_refuse(group, snapshot);
+            return self.send_refusal(group, snapshot);
         }
         if !member.lock().wants(snapshot) {
-            return self.say_done(group, snapshot);
+            return self.send_done(group, snapshot);
         }
         // The leader repeats its offer.
         if self.with_group(group, Group::may_replace_log) == Some(false) {
@@ -287,12 +292,12 @@ impl Node {
             Some(receiving) if receiving.snapshot == snapshot => {
                 // The leader's term may have changed, if it was elected again.
                 receiving.term = term.max(receiving.term);
-                receiving.heard_at = now;
+                receiving.active_at = now;
                 if receiving.accepted && !receiving.installing {
-                    self.say_accept(group, now);
+                    self.send_accept(group, now);
                 }
             }
-            Some(receiving) if receiving.installing || receiving.term > term => self.say_refuse(group, snapshot),
+            Some(receiving) if receiving.installing || receiving.term > term => self.send_refusal(group, snapshot),
             found => {
                 if found.is_some() {
                     self.drop_receiving(group);
@@ -308,8 +313,8 @@ impl Node {
                     complete: false,
                     installing: false,
                     failed_at: None,
-                    heard_at: now,
-                    said_at: now,
+                    active_at: now,
+                    sent_at: now,
                 };
                 self.transfers.receiving.insert(group, receiving);
                 self.outputs.events.push((group, Event::SnapshotOffered { snapshot }));
@@ -323,7 +328,7 @@ impl Node {
         }
     }
 
-    fn give_up_sending(&mut self, group: GroupId, to: MemberId) {
+    fn abort_sending(&mut self, group: GroupId, to: MemberId) {
         self.transfers.sending.remove(&(group, to));
         self.with_group(group, |group, _| group.snapshot_sent(to, false));
     }
@@ -331,20 +336,20 @@ impl Node {
     // ---- links and time -----------------------------------------------------------------------------------------------
 
     pub(super) fn resume_transfers(&mut self, peer: MemberId, now: Duration) {
-        let again: Vec<GroupId> = self.sending_to(peer);
-        for group in again {
+        let repeated: Vec<GroupId> = self.sending_to(peer);
+        for group in repeated {
             if let Some(sending) = self.transfers.sending.get_mut(&(group, peer)) {
-                sending.said_at = now;
+                sending.sent_at = now;
             }
-            self.say_offer(group, peer);
+            self.send_offer(group, peer);
         }
     }
 
-    /// What was in flight is lost; the receiver says where it is when it is offered the rest.
+    /// The pieces in flight are lost. The receiver reports its offset in response to the next offer.
     pub(super) fn pause_transfers(&mut self, peer: MemberId) {
         for group in self.sending_to(peer) {
             if let Some(sending) = self.transfers.sending.get_mut(&(group, peer)) {
-                (sending.accepted, sending.asked) = (false, false);
+                (sending.accepted, sending.piece_requested) = (false, false);
             }
         }
     }
@@ -355,45 +360,45 @@ impl Node {
 
     pub(super) fn poll_transfers(&mut self, now: Duration) {
         let waited = |since: Duration| now.saturating_sub(since);
-        let mut again = Vec::new();
-        let mut given_up = Vec::new();
+        let mut repeated = Vec::new();
+        let mut timed_out = Vec::new();
         for (&(group, to), sending) in &mut self.transfers.sending {
-            if waited(sending.heard_at) > GIVE_UP {
-                given_up.push((group, to));
-            } else if waited(sending.heard_at) > AGAIN && waited(sending.said_at) > AGAIN {
-                // The offer was lost, or its answer, or a piece, or the news that all is stored: the receiver says.
-                sending.said_at = now;
-                again.push((group, to));
+            if waited(sending.active_at) > IDLE_TIMEOUT {
+                timed_out.push((group, to));
+            } else if waited(sending.active_at) > RETRY_INTERVAL && waited(sending.sent_at) > RETRY_INTERVAL {
+                // A message was lost. A repeated offer makes the receiver report its progress.
+                sending.sent_at = now;
+                repeated.push((group, to));
             }
             if let Some(offer) = self.transfers.offers.get_mut(&group) {
                 offer.used_at = now;
             }
         }
-        again.into_iter().for_each(|(group, to)| self.say_offer(group, to));
-        given_up.into_iter().for_each(|(group, to)| self.give_up_sending(group, to));
+        repeated.into_iter().for_each(|(group, to)| self.send_offer(group, to));
+        timed_out.into_iter().for_each(|(group, to)| self.abort_sending(group, to));
         self.poll_receiving(now);
-        let unused = self.transfers.offers.iter().filter(|(_, offer)| waited(offer.used_at) > KEEP_OFFER);
+        let unused = self.transfers.offers.iter().filter(|(_, offer)| waited(offer.used_at) > OFFER_TTL);
         for group in unused.map(|(group, _)| *group).collect::<Vec<_>>() {
             self.release_offer(group);
         }
-        self.transfers.wanted.retain(|_, since| waited(*since) <= GIVE_UP);
+        self.transfers.wanted.retain(|_, since| waited(*since) <= IDLE_TIMEOUT);
     }
 
     fn poll_receiving(&mut self, now: Duration) {
         let waited = |since: Duration| now.saturating_sub(since);
         let open = self.transfers.receiving.iter().filter(|(_, receiving)| !receiving.installing);
         for group in open.map(|(group, _)| *group).collect::<Vec<_>>() {
-            let Receiving { accepted, complete, failed_at, heard_at, said_at, .. } = self.transfers.receiving[&group];
-            if waited(heard_at) > GIVE_UP || failed_at.is_some_and(|at| waited(at) > STORE_RETRY_DELAY) {
+            let Receiving { accepted, complete, failed_at, active_at, sent_at, .. } = self.transfers.receiving[&group];
+            if waited(active_at) > IDLE_TIMEOUT || failed_at.is_some_and(|at| waited(at) > STORE_RETRY_DELAY) {
                 self.drop_receiving(group);
-            } else if accepted && !complete && waited(heard_at.max(said_at)) > AGAIN {
+            } else if accepted && !complete && waited(active_at.max(sent_at)) > RETRY_INTERVAL {
                 // A piece or the acceptance was lost. The leader continues from the received offset.
-                self.say_accept(group, now);
+                self.send_accept(group, now);
             }
         }
     }
 
-    fn say_offer(&mut self, group: GroupId, to: MemberId) {
+    fn send_offer(&mut self, group: GroupId, to: MemberId) {
         let Some(sending) = self.transfers.sending.get(&(group, to)) else { return };
         let message = SnapshotMessage::Offer {
             snapshot: sending.snapshot,
@@ -404,20 +409,20 @@ impl Node {
         self.outputs.sends.push((to, wire::encode_snapshot(group, &message)));
     }
 
-    fn say_accept(&mut self, group: GroupId, now: Duration) {
+    fn send_accept(&mut self, group: GroupId, now: Duration) {
         let Some(receiving) = self.transfers.receiving.get_mut(&group) else { return };
-        receiving.said_at = now;
+        receiving.sent_at = now;
         let (snapshot, offset, have) = (receiving.snapshot, receiving.received, receiving.have.clone());
         let accept = SnapshotMessage::Accept { snapshot, offset, have };
         self.outputs.sends.push((snapshot.maker, wire::encode_snapshot(group, &accept)));
     }
 
-    fn say_refuse(&mut self, group: GroupId, snapshot: SnapshotId) {
+    fn send_refusal(&mut self, group: GroupId, snapshot: SnapshotId) {
         let refuse = SnapshotMessage::Refuse { snapshot };
         self.outputs.sends.push((snapshot.maker, wire::encode_snapshot(group, &refuse)));
     }
 
-    fn say_done(&mut self, group: GroupId, snapshot: SnapshotId) {
+    fn send_done(&mut self, group: GroupId, snapshot: SnapshotId) {
         let done = SnapshotMessage::Stored { snapshot, offset: 0, done: true };
         self.outputs.sends.push((snapshot.maker, wire::encode_snapshot(group, &done)));
     }

@@ -1,4 +1,4 @@
-//! The bookkeeping of snapshots under way: who sends what to whom, and how far it is.
+//! The state of the snapshot transfers in progress.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -8,75 +8,83 @@ use storage::GroupId;
 
 use crate::{event::SnapshotId, member::MemberId};
 
-/// Bytes of a piece, at most: what waits behind it on the link waits a moment only.
+/// The largest piece. It bounds the delay of other messages on the link.
 pub(super) const PIECE_BYTES: usize = 256 << 10;
-/// Bytes that may be sent and not stored: what the receiver holds in memory at most.
+/// The most bytes that are sent and not stored yet. It bounds the receiver's memory.
 pub(super) const WINDOW_BYTES: u64 = 1 << 20;
-/// What was not answered is said again after so long.
-pub(super) const AGAIN: Duration = Duration::from_millis(500);
-/// Without any progress for so long a transfer is given up; raft starts another.
-pub(super) const GIVE_UP: Duration = Duration::from_secs(30);
+/// An unanswered offer or acceptance is repeated after this time.
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// A transfer without progress is aborted after this time. Raft then starts another.
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A receiver that cannot store a snapshot waits this long before it accepts the offer again. Each attempt sends the whole snapshot.
 pub(super) const STORE_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// A view that nobody reads is released after so long; a follower that comes a little later finds it.
-pub(super) const KEEP_OFFER: Duration = Duration::from_secs(10);
+/// An unused snapshot stays on offer this long, for other followers that need one.
+pub(super) const OFFER_TTL: Duration = Duration::from_secs(10);
 
-/// A snapshot on its way to a member.
+/// The sender's side of a transfer.
 #[derive(Debug)]
 pub(super) struct Sending {
     pub(super) snapshot: SnapshotId,
-    /// The leader's term, and what raft said of the snapshot.
+    /// The leader's term.
     pub(super) term: u64,
+    /// Raft's metadata of the snapshot.
     pub(super) contents: Snapshot,
     /// The receiver has answered the offer.
     pub(super) accepted: bool,
+    /// The receiver's description of its data, until the first piece is requested.
     pub(super) have: Option<Bytes>,
+    /// The offset of the next piece.
     pub(super) sent: u64,
+    /// The bytes that the receiver has acknowledged; at most `sent`.
     pub(super) stored: u64,
-    /// The user was asked for the piece at `sent`.
-    pub(super) asked: bool,
+    /// The application was asked for the piece at `sent`.
+    pub(super) piece_requested: bool,
     /// The last piece is sent.
     pub(super) finished: bool,
-    pub(super) heard_at: Duration,
-    pub(super) said_at: Duration,
+    /// When the receiver last responded.
+    pub(super) active_at: Duration,
+    /// When the offer was last sent.
+    pub(super) sent_at: Duration,
 }
 
-/// A snapshot that comes in.
+/// The receiver's side of a transfer.
 #[derive(Debug)]
 pub(super) struct Receiving {
     pub(super) snapshot: SnapshotId,
     pub(super) term: u64,
     pub(super) contents: Snapshot,
-    /// The user has agreed, and holds this.
+    /// The application has accepted the offer, with the description `have`.
     pub(super) accepted: bool,
     pub(super) have: Bytes,
-    /// Bytes handed to the user.
+    /// The bytes that were passed to the application.
     pub(super) received: u64,
-    /// Bytes that the user has stored.
+    /// The bytes that the application has stored; at most `received`.
     pub(super) stored: u64,
-    /// The last piece was handed to the user.
+    /// The last piece was passed to the application.
     pub(super) complete: bool,
-    /// Raft has it and it is on its way to disk.
+    /// Raft has accepted the snapshot, and its mark is being written to the log.
     pub(super) installing: bool,
-    /// When the user reported that it cannot store the snapshot.
+    /// When the application reported that it cannot store the snapshot.
     pub(super) failed_at: Option<Duration>,
-    pub(super) heard_at: Duration,
-    pub(super) said_at: Duration,
+    /// When the transfer last made progress or was offered.
+    pub(super) active_at: Duration,
+    /// When the acceptance was last sent.
+    pub(super) sent_at: Duration,
 }
 
-/// A view of the user's state that is kept for those who need it.
+/// A snapshot that the application keeps available for followers.
 #[derive(Debug)]
 pub(super) struct Offer {
     pub(super) snapshot: SnapshotId,
     pub(super) used_at: Duration,
 }
 
-/// All that is under way on this node.
+/// All transfers of this node.
 #[derive(Debug, Default)]
 pub(super) struct Transfers {
     pub(super) sending: BTreeMap<(GroupId, MemberId), Sending>,
     pub(super) receiving: BTreeMap<GroupId, Receiving>,
     pub(super) offers: BTreeMap<GroupId, Offer>,
-    /// The user was asked to make a view at that time.
+    /// When each unanswered `Event::SnapshotWanted` was emitted.
     pub(super) wanted: BTreeMap<GroupId, Duration>,
 }
