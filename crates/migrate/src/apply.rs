@@ -3,21 +3,27 @@
 use serde_json::{Value, json};
 
 use crate::api::{Api, ApiError, part};
+use crate::binding_arguments;
 use crate::changes::Problems;
 use crate::definitions::{Definitions, Item, Key, Section, VHOST_LIMITS};
 use crate::hash_order::is_hash_binding;
+use crate::side::Side;
 
 /// Objects per import request. A larger request could time out on a busy broker.
 const BATCH: usize = 250;
 
-/// Imports objects. Returns those that the broker rejected; all others are imported.
+/// Imports objects. Returns those that the broker rejected, or that are unsafe without a rejected one; all others are imported.
 ///
 /// `source` has the exchanges that the bindings refer to.
-pub(crate) async fn put(api: &Api, objects: &Definitions, source: &Definitions) -> Result<Problems, ApiError> {
+pub(crate) async fn put(target: &Side, objects: &Definitions, source: &Definitions) -> Result<Problems, ApiError> {
     let mut rejected = Problems::new();
     for section in Section::ALL {
-        let (mut ordered, others): (Vec<_>, Vec<_>) =
-            objects.section(section).partition(|(key, _)| is_hash_binding(key, source));
+        // WarrenMQ replaces a rejected topic permission with one that denies all topics. RabbitMQ would allow all topics.
+        if section == Section::Permissions && !target.facts.is_warren {
+            rejected.extend(unrestricted_permissions(objects, &rejected));
+        }
+        let accepted = objects.section(section).filter(|(key, _)| !rejected.contains_key(key));
+        let (mut ordered, others): (Vec<_>, Vec<_>) = accepted.partition(|(key, _)| is_hash_binding(key, source));
         // RabbitMQ imports the bindings of one request concurrently, so those whose order matters get a request each.
         ordered.sort_by_key(|(_, item)| item.position);
         let mut batches: Vec<&[(&Key, &Item)]> = others.chunks(BATCH).chain(ordered.chunks(1)).rev().collect();
@@ -28,7 +34,7 @@ pub(crate) async fn put(api: &Api, objects: &Definitions, source: &Definitions) 
                 // WarrenMQ then replaces user limits, and gives the importing user no permissions that the source does not have.
                 document["product_name"] = "WarrenMQ".into();
             }
-            match (api.post("definitions", &document).await, batch) {
+            match (target.api.post("definitions", &document).await, batch) {
                 (Ok(_), _) => {}
                 (Err(error), _) if error.is_unavailable() => return Err(error),
                 (Err(error), [(key, _)]) => {
@@ -43,6 +49,14 @@ pub(crate) async fn put(api: &Api, objects: &Definitions, source: &Definitions) 
         }
     }
     Ok(rejected)
+}
+
+/// The permissions among `objects` whose topic permission was rejected.
+fn unrestricted_permissions(objects: &Definitions, rejected: &Problems) -> Problems {
+    let restricted =
+        rejected.keys().filter_map(Key::restricts).filter(|[permissions, _]| objects.contains(permissions));
+    let reason = |exchange: &Key| format!("the user's topic permissions for '{}' were rejected", exchange.parts[1]);
+    restricted.map(|[permissions, exchange]| (permissions, reason(&exchange))).collect()
 }
 
 /// Deletes an object. An exchange is deleted only if it has no bindings. The caller checks that a queue or virtual host is unused.
@@ -74,7 +88,7 @@ async fn delete_binding(api: &Api, ends: &str, key: &Key, item: &Item) -> Result
         listed => listed?,
     };
     for row in listed.iter().filter(|row| row["routing_key"] == item.value["routing_key"]) {
-        if Definitions::read(&json!({"bindings": [row]})).contains(key) {
+        if binding_arguments::is_row_of(key, row) {
             api.delete(&format!("{ends}/{}", part(row["properties_key"].as_str().unwrap_or_default()))).await?;
         }
     }

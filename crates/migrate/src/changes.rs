@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use topology::auth::Pattern;
 
 use crate::baseline::Baseline;
+use crate::binding_arguments;
 use crate::definitions::{Definitions, Item, Key, Section};
 
 /// The default user. A rollback must not bring its well-known password to RabbitMQ.
@@ -59,7 +60,7 @@ pub(crate) struct Changes {
 enum Action {
     Put,
     Replace,
-    Conflict,
+    Conflict(&'static str),
     Keep(Difference),
 }
 
@@ -73,6 +74,9 @@ impl Comparison<'_> {
                 _ if self.is_guest_default(key) => Action::Keep(Difference::Guest),
                 Some(other) => self.resolve_difference(key, item, other),
                 None if self.stays_deleted(key) => Action::Keep(Difference::DeletedOnTarget),
+                None if binding_arguments::is_binary(key, item) => {
+                    Action::Conflict("an argument is not UTF-8. Create the binding on the target with an AMQP client")
+                }
                 None => Action::Put,
             };
             match action {
@@ -81,8 +85,7 @@ impl Comparison<'_> {
                     changes.delete.0.extend(replaced.map(|other| (key.clone(), other.clone())));
                     changes.put.0.insert(key.clone(), item.clone());
                 }
-                Action::Conflict => {
-                    let reason = "the target has it with another type or other arguments. Delete it there and run the command again";
+                Action::Conflict(reason) => {
                     changes.conflicts.insert(key.clone(), reason.to_owned());
                 }
                 Action::Keep(difference) => changes.differences.entry(difference).or_default().push(key.clone()),
@@ -133,6 +136,10 @@ impl Comparison<'_> {
         let is_restored = match key.section {
             Section::Vhosts | Section::Exchanges => self.is_first,
             Section::Queues => self.is_first || (self.has_messages)(key),
+            // RabbitMQ 4.3 deletes topic permissions with their exchange.
+            Section::TopicPermissions if self.is_rollback => key
+                .restricts()
+                .is_some_and(|[_, exchange]| !exchange.is_system_exchange() && !self.target.contains(&exchange)),
             _ => false,
         };
         !is_restored && self.baseline.contains(key)
@@ -151,7 +158,9 @@ impl Comparison<'_> {
             // The operator has declared it in advance, for example as a quorum queue or with a supported type.
             Section::Queues if !is_known => Action::Keep(Difference::ChangedOnTarget),
             Section::Exchanges if !(self.supports_type)(item.text("type")) => Action::Keep(Difference::ChangedOnTarget),
-            Section::Exchanges | Section::Queues => Action::Conflict,
+            Section::Exchanges | Section::Queues => Action::Conflict(
+                "the target has it with another type or other arguments. Delete it there and run the command again",
+            ),
             // WarrenMQ refused the original and stored a substitute, which must not overwrite the original.
             Section::TopicPermissions if self.is_rollback && !is_known && denies_all_topics(item) => {
                 Action::Keep(Difference::ChangedOnTarget)

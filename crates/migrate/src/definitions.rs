@@ -87,9 +87,17 @@ impl Key {
         Self { section, parts: parts.iter().map(|&part| part.to_owned()).collect() }
     }
 
-    fn of(section: Section, value: &Value) -> Self {
-        let part =
-            |field: &&str| value[*field].as_str().map_or_else(|| canonical(&value[*field]).to_string(), str::to_owned);
+    pub(crate) fn of(section: Section, value: &Value) -> Self {
+        let part = |field: &&str| match &value[*field] {
+            Value::String(text) => text.clone(),
+            // Void and empty arguments also distinguish bindings.
+            Value::Object(arguments) if !arguments.is_empty() => {
+                let mut sorted = Value::Object(arguments.clone());
+                sorted.sort_all_objects();
+                sorted.to_string()
+            }
+            other => canonical(other).to_string(),
+        };
         Self { section, parts: section.layout().1.iter().map(part).collect() }
     }
 
@@ -114,6 +122,12 @@ impl Key {
         };
         let section = if kind == "queue" { Section::Queues } else { Section::Exchanges };
         Some([Key::new(Section::Exchanges, &[vhost, source]), Key::new(section, &[vhost, destination])])
+    }
+
+    /// The permissions that a topic permission restricts, and its exchange.
+    pub(crate) fn restricts(&self) -> Option<[Key; 2]> {
+        let (Section::TopicPermissions, [vhost, user, exchange]) = (self.section, &self.parts[..]) else { return None };
+        Some([Key::new(Section::Permissions, &[vhost, user]), Key::new(Section::Exchanges, &[vhost, exchange])])
     }
 
     /// The objects whose deletion also deletes this one.

@@ -12,6 +12,7 @@
 mod api;
 mod apply;
 mod baseline;
+mod binding_arguments;
 mod changes;
 mod definitions;
 mod extensions;

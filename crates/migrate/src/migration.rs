@@ -384,7 +384,7 @@ impl Migration<'_> {
             return Ok(false);
         }
         let target = &self.sides[1].api;
-        self.rejected_shovels.extend(apply::put(target, &shovels, &shovels).await?);
+        self.rejected_shovels.extend(apply::put(&self.sides[1], &shovels, &shovels).await?);
         shovels.take(|key| self.rejected_shovels.contains_key(key));
         for (key, item) in shovels.iter() {
             // An import can skip a shovel without reporting an error.

@@ -7,6 +7,7 @@ use serde_json::Value;
 use shovel::{ENTRY_EXCHANGE_PREFIX, Inspector};
 
 use crate::api::ApiError;
+use crate::binding_arguments;
 use crate::definitions::{Definitions, Key, Section};
 use crate::extensions::{Omitted, paused_queues};
 use crate::listing::{self, Listing, is_selected};
@@ -45,6 +46,9 @@ impl Inventory {
             ..Self::default()
         };
         inventory.add_exchanges(side, vhosts).await.context(side.name)?;
+        if !side.facts.is_warren {
+            binding_arguments::normalize(&side.api, &mut inventory.definitions).await.context(side.name)?;
+        }
         inventory.unselected = inventory.definitions.take(|key| !is_selected(key, vhosts));
         inventory.shovels = inventory.definitions.take_shovels();
         Ok(inventory)

@@ -94,7 +94,11 @@ impl<'a> Synchronizer<'a> {
             }
             // Later passes do not delete, so withheld deletions are recorded now.
             self.undeleted.extend(changes.conflicts.extract_if(.., |key, _| !survey.source.definitions.contains(key)));
+            let mut deferred = changes.delete.take(|key| awaits_permissions(key, &changes.put));
             self.put(sides, &survey, changes.put, &orders).await?;
+            deferred
+                .take(|key| key.restricts().is_some_and(|[permissions, _]| self.rejected.contains_key(&permissions)));
+            self.delete(sides, &survey, &Changes { delete: deferred, ..Changes::default() }).await?;
             self.is_first = false;
             survey = self.survey(sides).await?;
             changes = self.changes(&survey, &sides[1]);
@@ -136,7 +140,7 @@ impl<'a> Synchronizer<'a> {
             }
         }
         self.store_baseline(sides).await?;
-        let rejected = apply::put(&sides[1].api, &put, &survey.source.definitions).await?;
+        let rejected = apply::put(&sides[1], &put, &survey.source.definitions).await?;
         for (key, reason) in rejected.iter().filter(|(key, _)| !self.rejected.contains_key(key)) {
             eprintln!("Cannot migrate {key}: {reason}");
         }
@@ -148,6 +152,9 @@ impl<'a> Synchronizer<'a> {
     async fn delete(&mut self, sides: &[Side; 2], survey: &Survey, changes: &Changes) -> anyhow::Result<()> {
         let target = &sides[1];
         let mut kept = self.queues_in_use(target, survey, &changes.delete).await?;
+        if !target.facts.is_warren {
+            kept.extend(restricted_exchanges(survey, &changes.delete));
+        }
         let needs = |kept: &Problems, key: &Key| match key.section {
             Section::Bindings => key.ends().is_some_and(|[_, queue]| kept.contains_key(&queue)),
             Section::Vhosts => {
@@ -161,7 +168,9 @@ impl<'a> Synchronizer<'a> {
                 kept.insert(key.clone(), "the command was started with this account".to_owned());
             } else if needs(&kept, key) {
                 kept.insert(key.clone(), "a queue that remains on the target depends on it".to_owned());
-            } else if !kept.contains_key(key) {
+            } else if key.restricts().is_some_and(|[permissions, _]| kept.contains_key(&permissions)) {
+                kept.insert(key.clone(), "the user still has permissions there".to_owned());
+            } else if !kept.contains_key(key) && !awaits_permissions(key, &changes.put) {
                 match apply::delete(&target.api, key, item).await {
                     Ok(()) => self.baseline.forget(key),
                     Err(error) if error.is_unavailable() => return Err(error.into()),
@@ -296,4 +305,25 @@ impl<'a> Synchronizer<'a> {
         all.extend(self.misordered.clone());
         all
     }
+}
+
+/// Whether the object is a topic permission that must restrict its user until the user's permissions are updated.
+fn awaits_permissions(key: &Key, put: &Definitions) -> bool {
+    key.restricts().is_some_and(|[permissions, _]| put.contains(&permissions))
+}
+
+/// The exchanges among `deleted` that have topic permissions on the target which the source cannot restore.
+fn restricted_exchanges(survey: &Survey, deleted: &Definitions) -> Problems {
+    const REASON: &str =
+        "its topic permissions would be deleted too. Clear them on both brokers if they are no longer needed";
+    let (source, mut found) = (&survey.source.definitions, Problems::new());
+    for (key, item) in survey.target.definitions.section(Section::TopicPermissions) {
+        let Some([_, exchange]) = key.restricts() else { continue };
+        let is_restored =
+            source.contains(&exchange) && source.get(key).is_some_and(|it| it.fingerprint == item.fingerprint);
+        if deleted.contains(&exchange) && !deleted.contains(key) && !is_restored {
+            found.insert(exchange, REASON.to_owned());
+        }
+    }
+    found
 }

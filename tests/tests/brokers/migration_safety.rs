@@ -22,8 +22,11 @@ const GIVE_UP: &[&str] = &["--finish", "--drain-timeout", "0"];
 
 /// The proxy exports this pattern as one that exceeds WarrenMQ's length limit.
 const LONG_PATTERN: &str = "long-pattern";
+/// The proxy rejects an import with this pattern.
+const REJECTED_PATTERN: &str = "rejected-pattern";
 
 /// Starts a proxy for a node's API that differs as RabbitMQ's does: it has no `/api/problems` and exports no internal exchanges.
+/// It exports void arguments as strings, and deletes the topic permissions of the user `u` with their exchange.
 fn rabbitmq_api(node: &Node) -> SocketAddr {
     let (listener, upstream) = (TcpListener::bind("127.0.0.1:0").expect("a free port"), Http::of(node).address);
     let address = listener.local_addr().expect("bound");
@@ -41,13 +44,23 @@ fn proxy(mut client: &TcpStream, upstream: SocketAddr) -> Option<()> {
     let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
     let mut body = vec![0; length.unwrap_or(0)];
     reader.read_exact(&mut body).ok()?;
+    if String::from_utf8_lossy(&body).contains(REJECTED_PATTERN) {
+        return client.write_all(b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\n\r\n").ok();
+    }
     let head = head.replace("/api/problems", "/api/unknown").replacen("\r\n", "\r\nconnection: close\r\n", 1);
-    let (mut server, mut response) = (TcpStream::connect(upstream).ok()?, String::new());
-    server.write_all(&[head.as_bytes(), &body].concat()).ok()?;
-    server.read_to_string(&mut response).ok()?;
+    let forward = |head: &str| {
+        let (mut server, mut response) = (TcpStream::connect(upstream).ok()?, String::new());
+        server.write_all(&[head.as_bytes(), &body].concat()).ok()?;
+        server.read_to_string(&mut response).ok().map(|_| response)
+    };
+    let mut response = forward(&head)?;
+    if let Some(rest) = head.strip_prefix("DELETE /api/exchanges/%2F/") {
+        forward(&format!("DELETE /api/topic-permissions/%2F/u/{rest}"))?;
+    }
     if head.starts_with("GET /api/definitions") {
         let mut document: Value = serde_json::from_str(response.split_once("\r\n\r\n")?.1).ok()?;
         document["exchanges"].as_array_mut()?.retain(|exchange| exchange["internal"] != true);
+        document["bindings"] = document["bindings"].to_string().replace(":null", r#":"undefined""#).parse().ok()?;
         let document = document.to_string().replace(LONG_PATTERN, &"a".repeat(5000));
         response = format!("HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n{document}");
     }
@@ -357,4 +370,74 @@ fn a_user_has_topic_permissions_whenever_it_has_access() {
     new.ctl_ok(&["delete_user", "tenant"]);
     run(&old, &new, &["--back", "--finish"], 0);
     assert_order(&old, ["permission.clear", "topic_permission.clear"]);
+}
+
+#[test]
+fn a_rollback_does_not_widen_access_when_a_pattern_is_rejected() {
+    let [old, new] = two();
+    let api = rabbitmq_api(&old);
+    let add = |node: &Node, user: &str, topics: &str| {
+        node.ctl_ok(&["add_user", user, "p"]);
+        node.ctl_ok(&["set_permissions", user, "", ".*", ""]);
+        node.ctl_ok(&["set_topic_permissions", user, "amq.topic", topics, ""]);
+    };
+    add(&old, "narrowed", "^own");
+    exits_with(&mut command(&old.url(), api, &new, &["--finish"]), 0);
+    add(&new, "added", REJECTED_PATTERN);
+    new.ctl_ok(&["set_permissions", "narrowed", "", REJECTED_PATTERN, ""]);
+    new.ctl_ok(&["clear_topic_permissions", "narrowed"]);
+    let state =
+        || [old.ctl_ok(&["list_user_permissions", "added", "-s"]), old.ctl_ok(&["list_topic_permissions", "-s"])];
+    exits_with(&mut command(&old.url(), api, &new, &["--back", "--finish"]), 3);
+    assert_eq!(state(), ["", "narrowed\tamq.topic\t^own\t\n"]);
+
+    new.ctl_ok(&["set_topic_permissions", "added", "amq.topic", "^own", ""]);
+    new.ctl_ok(&["set_permissions", "narrowed", "", "", ""]);
+    exits_with(&mut command(&old.url(), api, &new, &["--back", "--finish"]), 0);
+    assert_eq!(state(), ["/\t\t.*\t\n", "added\tamq.topic\t^own\t\n"]);
+}
+
+#[test]
+fn a_rollback_keeps_the_topic_permissions_of_deleted_and_replaced_exchanges() {
+    let [old, new] = two();
+    let api = rabbitmq_api(&old);
+    old.ctl_ok(&["add_user", "u", "p"]);
+    for name in ["deleted", "replaced"] {
+        Wire::open(&old).call(exchange_declare(name, "topic").with(|m| m.durable = true));
+        old.ctl_ok(&["set_topic_permissions", "u", name, "^own", "^own"]);
+    }
+    let before = old.ctl_ok(&["list_topic_permissions", "-s"]);
+    exits_with(&mut command(&old.url(), api, &new, &["--finish"]), 0);
+    for name in ["deleted", "replaced"] {
+        Http::of(&new).done("DELETE", &format!("/api/exchanges/%2F/{name}"), "");
+    }
+    Wire::open(&new).call(exchange_declare("replaced", "topic").with(|m| (m.durable, m.auto_delete) = (true, true)));
+    let output = command(&old.url(), api, &new, &["--back", "--finish"]).output().expect("the command runs");
+    assert_eq!(old.ctl_ok(&["list_topic_permissions", "-s"]), before);
+    assert!(said(&output).contains("Not migrated: exchange 'deleted'"), "{}", said(&output));
+    assert_eq!(Http::of(&old).get("/api/exchanges/%2F/replaced")["auto_delete"], true);
+}
+
+#[test]
+fn header_bindings_keep_their_conditions_or_are_reported() {
+    let [old, new] = two();
+    let api = rabbitmq_api(&old);
+    let bind = |node: &Node, name: &str, value: AMQPValue| {
+        Wire::open(node).call(queue_bind("q", "amq.headers", "").with(|m| m.arguments = table([(name, value)])));
+    };
+    let bindings = |node: &Node| Http::of(node).get("/api/bindings/%2F/e/amq.headers/q/q");
+    let binary = || AMQPValue::ByteArray(vec![0xff].into());
+    declare(&mut Wire::open(&old), "q", FieldTable::default());
+    for (name, value) in [("a", AMQPValue::Void), ("b", AMQPValue::Void), ("a", text("undefined")), ("c", binary())] {
+        bind(&old, name, value);
+    }
+    let output = command(&old.url(), api, &new, &["--finish"]).output().expect("the command runs");
+    bind(&new, "c", binary());
+    assert_eq!(bindings(&new), bindings(&old));
+    assert!(said(&output).contains("an argument is not UTF-8"), "{}", said(&output));
+
+    // This key identifies the binding with the void argument `a`.
+    Http::of(&new).done("DELETE", "/api/bindings/%2F/e/amq.headers/q/q/~OfJhaA", "");
+    exits_with(&mut command(&old.url(), api, &new, &["--back", "--finish"]), 0);
+    assert_eq!(bindings(&old), bindings(&new));
 }
