@@ -148,6 +148,10 @@ pub(super) fn apply(
     {
         return Ok(());
     }
+    if let ("rabbit", "log_root", Term::Text(directory)) = (application, key, value) {
+        draft.log.root = Some((directory.into(), place.clone()));
+        return Ok(());
+    }
     if application == "rabbit" {
         draft.forget(&renamed(application, key).join("."));
     }
@@ -355,6 +359,14 @@ pub(super) fn flatten(key: &[String], value: &Term, lines: &mut Vec<(Vec<String>
             state.last().into_iter().for_each(|options| flatten(key, options, lines));
         }
         return;
+    }
+    // `{formatter, {rabbit_logger_json_fmt, #{...}}}`.
+    if let (Some("formatter"), Some((_, module @ ("rabbit_logger_json_fmt" | "rabbit_logger_text_fmt"), options))) =
+        (key.last().map(String::as_str), pair(value))
+    {
+        let format = if module == "rabbit_logger_json_fmt" { "json" } else { "plaintext" };
+        lines.push((key.to_vec(), format.to_owned()));
+        return lines.extend(token_terms::named(options).map(|(name, _)| (under(&name), UNSUPPORTED_TERM.to_owned())));
     }
     if let Some(address) = ip_address(value) {
         return lines.push((key.to_vec(), address.to_string()));

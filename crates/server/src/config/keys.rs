@@ -631,6 +631,7 @@ impl Draft {
         if let Some(directory) = self.log_base.filter(|_| !log.decides_file) {
             log.file = Some(directory.join(format!("{}.log", config.node_name)));
         }
+        warnings.extend(log.apply_root(&config.data_dir));
         config.log = log.finish(&config.data_dir);
         let first = &config.first_start;
         if self.names_user && first.password == "guest" && config.load_definitions.is_none() {

@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::num::NonZero;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{Access, access};
 
 use super::settings::{LogConfig, LogFormat, LogLevel, LogOutput, Rotation};
 use super::value::{boolean, integer, size};
-use super::{SyslogConfig, schedule};
+use super::{ConfigError, Place, SyslogConfig, Warning, schedule};
 use crate::logging::targets_of;
 
 /// Most old log files: each rotation gives all of them new names.
@@ -17,6 +19,8 @@ const MAX_OLD_LOG_FILES: u64 = 1000;
 pub(super) struct LogDraft {
     level: Option<LogLevel>,
     directory: Option<PathBuf>,
+    /// `log_root`, which overrides `log.dir`.
+    pub(super) root: Option<(PathBuf, Place)>,
     no_console: bool,
     /// `log.journald`, which is unsupported.
     wants_journald: bool,
@@ -84,8 +88,22 @@ impl LogDraft {
         }
     }
 
+    /// Applies `log_root` if the node can write there. Earlier releases ignored it, and an upgraded node must still start.
+    pub(super) fn apply_root(&mut self, data_dir: &Path) -> Option<Warning> {
+        let (root, place) = self.root.take()?;
+        let problem = match self.file.as_ref().map(|file| data_dir.join(&root).join(file)) {
+            Some(file) if !is_writable(&file) => format!("cannot write to {}", file.display()),
+            None if self.access_directory.is_none() => "no log file is configured; set log.file".to_owned(),
+            _ => {
+                self.directory = Some(root);
+                return None;
+            }
+        };
+        Some(ConfigError::new(place, format!("log_root has no effect: {problem}")))
+    }
+
     /// A file that is not absolute is in `log.dir`, or else in the data directory.
-    pub(super) fn finish(self, data_dir: &std::path::Path) -> LogConfig {
+    pub(super) fn finish(self, data_dir: &Path) -> LogConfig {
         let output = |level: Option<LogLevel>, format: Option<LogFormat>| LogOutput {
             level: level.or(self.level).unwrap_or(LogLevel::Info),
             format: format.unwrap_or_default(),
@@ -109,4 +127,13 @@ impl LogDraft {
             categories: self.categories,
         }
     }
+}
+
+/// Whether this process can append to a file, or create it with its directories.
+fn is_writable(file: &Path) -> bool {
+    file.ancestors().find(|path| path.symlink_metadata().is_ok()).is_some_and(|existing| {
+        let is_parent = existing != file;
+        let needed = if is_parent { Access::WRITE_OK | Access::EXEC_OK } else { Access::WRITE_OK };
+        existing.is_dir() == is_parent && access(existing, needed).is_ok()
+    })
 }

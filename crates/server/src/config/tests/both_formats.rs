@@ -24,6 +24,8 @@ const CASES: &[(&str, &str)] = &[
         "syslog, [{dest_host, {127,0,0,2}}, {dest_port, 9}, {protocol, {rfc5424, tcp}}]",
         "log.syslog.ip = 127.0.0.2\nlog.syslog.port = 9\nlog.syslog.protocol = rfc5424\nlog.syslog.transport = tcp",
     ),
+    (r#"rabbit, [{log_root, "/tmp/warrenmq-log-root"}]"#, "log.dir = /tmp/warrenmq-log-root"),
+    ("rabbit, [{log, [{file, [{formatter, {rabbit_logger_json_fmt, #{}}}]}]}]", "log.file.formatter = json"),
     ("syslog, [{protocol, {rfc3164, tls, []}}]", "log.syslog.transport = tls"),
     (
         "rabbit, [{message_interceptors, [{rabbit_msg_interceptor_timestamp, #{incoming => true, overwrite => true}}]}]",
@@ -68,4 +70,11 @@ fn an_invalid_term_that_earlier_releases_ignored_is_a_warning() {
     let loaded = with_terms("rabbit, [{log, [{file, [{date, \"\"}, {count, 2}]}]}]");
     assert!(texts(&loaded)[0].contains("log.file.rotation.date"), "{:?}", texts(&loaded));
     assert_eq!(loaded.config.log.rotation.count, 2);
+}
+
+#[test]
+fn an_unusable_log_root_is_a_warning() {
+    let loaded = with_terms(r#"rabbit, [{log_root, "/dev/null/logs"}]"#);
+    assert!(texts(&loaded).iter().any(|text| text.contains("cannot write to /dev/null/logs")), "{:?}", texts(&loaded));
+    assert_eq!(loaded.config.log, config(BASE).log);
 }
