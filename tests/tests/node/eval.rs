@@ -177,6 +177,7 @@ fn maintenance_expressions_of_rabbitmqs_guides_have_results() {
     for (expression, value) in [
         ("[garbage_collect(P) || P <- processes()].", "[]"),
         ("recon:bin_leak(10).", "[]"),
+        ("rabbit_diagnostics:maybe_stuck().", "ok"),
         ("proplists:get_value(supported, ssl:versions()).", "['tlsv1.3','tlsv1.2']"),
         ("erlang:system_info(port_limit).", "777"),
         ("application:get_env(rabbit, auth_backends).", backends),

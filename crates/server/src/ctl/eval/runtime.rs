@@ -18,6 +18,7 @@ pub(super) const FUNCTIONS: &[(&str, Pure)] = &[
     ("processes/0", |_| Some(Term::list([]))),
     ("garbage_collect/0 garbage_collect/1", |_| Some(Term::boolean(true))),
     ("recon:bin_leak/1", |args| args[0].as_integer().map(|_| Term::list([]))),
+    ("rabbit_diagnostics:maybe_stuck/0 rabbit_diagnostics:maybe_stuck/1", |_| Some(Term::atom("ok"))),
     ("ssl:versions/0", |_| {
         let versions = |key| Term::tagged(key, Term::list(TLS_VERSIONS.map(Term::atom)));
         Some(Term::list(["supported", "available", "implemented"].map(versions)))
