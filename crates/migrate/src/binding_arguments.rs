@@ -13,14 +13,20 @@ const VOID: &str = "undefined";
 /// The prefix of RabbitMQ's JSON form of bytes that are not UTF-8.
 const BINARY_PREFIX: &str = "Not UTF-8, base64 is: ";
 
-fn texts(binding: &Value) -> impl Iterator<Item = &str> {
-    binding["arguments"].as_object().into_iter().flat_map(|arguments| arguments.values()).filter_map(Value::as_str)
+/// Whether a string at any depth of a value matches. The JSON parser bounds the depth.
+fn has_text(value: &Value, matches: fn(&str) -> bool) -> bool {
+    match value {
+        Value::Array(items) => items.iter().any(|item| has_text(item, matches)),
+        Value::Object(fields) => fields.values().any(|field| has_text(field, matches)),
+        other => other.as_str().is_some_and(matches),
+    }
 }
 
 /// Converts the void and binary arguments in RabbitMQ's export to the form of WarrenMQ's export.
 pub(crate) async fn normalize(rabbit: &Api, definitions: &mut Definitions) -> Result<(), ApiError> {
     let is_ambiguous = |key: &Key, item: &mut Item| {
-        key.section == Section::Bindings && texts(&item.value).any(|it| it == VOID || it.starts_with(BINARY_PREFIX))
+        key.section == Section::Bindings
+            && has_text(&item.value["arguments"], |it| it == VOID || it.starts_with(BINARY_PREFIX))
     };
     let ambiguous = Definitions(definitions.0.extract_if(.., is_ambiguous).collect());
     if ambiguous.0.is_empty() {
@@ -36,21 +42,31 @@ pub(crate) async fn normalize(rabbit: &Api, definitions: &mut Definitions) -> Re
     Ok(())
 }
 
+/// Whether an import of a listing's row would give its arguments their original types.
+fn has_exact_types(row: &Value) -> bool {
+    row["arguments"].as_object().zip(row["properties_key"].as_str()).is_none_or(|(arguments, listed)| {
+        let hash = arguments_hash(&values::triples(&values::table(arguments)));
+        listed.ends_with(&BASE64_URL_SAFE_NO_PAD.encode(hash.to_be_bytes()))
+    })
+}
+
 fn normalize_row(row: &mut Value) {
-    let listed = row["properties_key"].as_str().unwrap_or_default().to_owned();
-    let Some(arguments) = row["arguments"].as_object_mut() else { return };
-    let hash = arguments_hash(&values::triples(&values::table(arguments)));
-    // With an equal hash, the strings are literal values.
-    if listed.ends_with(&BASE64_URL_SAFE_NO_PAD.encode(hash.to_be_bytes())) {
-        return;
+    if !has_exact_types(row) {
+        normalize_value(&mut row["arguments"]);
     }
-    for value in arguments.values_mut() {
-        let bytes = value.as_str().and_then(|text| BASE64_STANDARD.decode(text.strip_prefix(BINARY_PREFIX)?).ok());
-        if let Some(bytes) = bytes {
-            *value = String::from_utf8_lossy(&bytes).into();
-        } else if *value == VOID {
-            *value = Value::Null;
+}
+
+fn normalize_value(value: &mut Value) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(normalize_value),
+        Value::Object(fields) => fields.values_mut().for_each(normalize_value),
+        Value::String(text) if text.as_str() == VOID => *value = Value::Null,
+        Value::String(text) => {
+            if let Some(bytes) = text.strip_prefix(BINARY_PREFIX).and_then(|rest| BASE64_STANDARD.decode(rest).ok()) {
+                *text = String::from_utf8_lossy(&bytes).into_owned();
+            }
         }
+        _ => {}
     }
 }
 
@@ -61,9 +77,41 @@ pub(crate) fn is_row_of(key: &Key, row: &Value) -> bool {
     Key::of(Section::Bindings, &row) == *key
 }
 
-/// Whether the object is a binding with an argument that is not UTF-8. Its copy would match other messages.
-pub(crate) fn is_binary(key: &Key, item: &Item) -> bool {
-    key.section == Section::Bindings && texts(&item.value).any(|text| text.contains(char::REPLACEMENT_CHARACTER))
+fn is_header_binding(key: &Key, definitions: &Definitions) -> bool {
+    let is_headers = |it: &Item| it.text("type") == "headers" || it.value["arguments"]["x-delayed-type"] == "headers";
+    key.ends().is_some_and(|[source, _]| {
+        matches!(source.parts[1].as_str(), "amq.headers" | "amq.match")
+            || definitions.get(&source).is_some_and(is_headers)
+    })
+}
+
+/// Numbers match by value, but within an array or a table their types must be equal too. `x-bound-from` is federation's record.
+fn has_nested_condition(binding: &Item) -> bool {
+    let mut arguments = binding.value["arguments"].as_object().into_iter().flatten();
+    arguments.any(|(name, value)| name != "x-bound-from" && (value.is_array() || value.is_object()))
+}
+
+/// Adds the `properties_key` to the bindings for which [`is_inexact`] needs it.
+pub(crate) async fn add_hashes(api: &Api, definitions: &mut Definitions) -> Result<(), ApiError> {
+    let is_needed = definitions
+        .section(Section::Bindings)
+        .any(|(key, item)| has_nested_condition(item) && is_header_binding(key, definitions));
+    if is_needed {
+        for mut row in api.list("bindings").await? {
+            normalize_row(&mut row);
+            if let Some(item) = definitions.0.get_mut(&Key::of(Section::Bindings, &row)) {
+                item.value["properties_key"] = row["properties_key"].clone();
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Whether the object is a binding whose copy would match other messages.
+pub(crate) fn is_inexact(key: &Key, item: &Item, source: &Definitions) -> bool {
+    is_header_binding(key, source)
+        && (has_text(&item.value["arguments"], |text| text.contains(char::REPLACEMENT_CHARACTER))
+            || (has_nested_condition(item) && !has_exact_types(&item.value)))
 }
 
 #[cfg(test)]

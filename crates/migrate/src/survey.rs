@@ -105,6 +105,7 @@ impl Survey {
     pub(crate) async fn take(network: &Sockets, [from, to]: &[Side; 2], vhosts: &[String]) -> anyhow::Result<Self> {
         let (source, target) = tokio::try_join!(Inventory::take(from, vhosts), Inventory::take(to, vhosts))?;
         let mut survey = Self { source, target, ..Self::default() };
+        binding_arguments::add_hashes(&from.api, &mut survey.source.definitions).await.context(from.name)?;
         survey.paused_queues = paused_queues(&survey.source.definitions);
         if !to.facts.is_warren {
             survey.omitted = Omitted::take(&mut survey.source.definitions, &survey.target.definitions);

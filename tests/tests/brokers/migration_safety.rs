@@ -431,10 +431,14 @@ fn header_bindings_keep_their_conditions_or_are_reported() {
     for (name, value) in [("a", AMQPValue::Void), ("b", AMQPValue::Void), ("a", text("undefined")), ("c", binary())] {
         bind(&old, name, value);
     }
+    let array = |item: AMQPValue| AMQPValue::FieldArray(vec![item].into());
+    bind(&old, "d", array(AMQPValue::LongInt(1)));
+    bind(&old, "e", array(text("exact")));
     let output = command(&old.url(), api, &new, &["--finish"]).output().expect("the command runs");
     bind(&new, "c", binary());
+    bind(&new, "d", array(AMQPValue::LongInt(1)));
     assert_eq!(bindings(&new), bindings(&old));
-    assert!(said(&output).contains("an argument is not UTF-8"), "{}", said(&output));
+    assert!(said(&output).contains("JSON cannot represent its arguments"), "{}", said(&output));
 
     // This key identifies the binding with the void argument `a`.
     Http::of(&new).done("DELETE", "/api/bindings/%2F/e/amq.headers/q/q/~OfJhaA", "");
