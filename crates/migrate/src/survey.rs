@@ -7,6 +7,7 @@ use serde_json::Value;
 use shovel::{ENTRY_EXCHANGE_PREFIX, Inspector};
 
 use crate::api::ApiError;
+use crate::binding_arguments;
 use crate::definitions::{Definitions, Key, Section};
 use crate::extensions::{Omitted, paused_queues};
 use crate::listing::{self, Listing, is_selected};
@@ -45,6 +46,9 @@ impl Inventory {
             ..Self::default()
         };
         inventory.add_exchanges(side, vhosts).await.context(side.name)?;
+        if !side.facts.is_warren {
+            binding_arguments::normalize(&side.api, &mut inventory.definitions).await.context(side.name)?;
+        }
         inventory.unselected = inventory.definitions.take(|key| !is_selected(key, vhosts));
         inventory.shovels = inventory.definitions.take_shovels();
         Ok(inventory)
@@ -101,6 +105,7 @@ impl Survey {
     pub(crate) async fn take(network: &Sockets, [from, to]: &[Side; 2], vhosts: &[String]) -> anyhow::Result<Self> {
         let (source, target) = tokio::try_join!(Inventory::take(from, vhosts), Inventory::take(to, vhosts))?;
         let mut survey = Self { source, target, ..Self::default() };
+        binding_arguments::add_hashes(&from.api, &mut survey.source.definitions).await.context(from.name)?;
         survey.paused_queues = paused_queues(&survey.source.definitions);
         if !to.facts.is_warren {
             survey.omitted = Omitted::take(&mut survey.source.definitions, &survey.target.definitions);
