@@ -519,7 +519,8 @@ fn check(c: &mut Wire, round: usize, open: &mut BTreeSet<u64>, settled: &mut BTr
         assert!(last.is_none_or(|last| last < number), "round {round}: {number} after {last:?}");
         last = Some(number);
         found.insert(number);
-        if number.is_multiple_of(2) {
+        // Every second position is settled, so that the backlog does not grow with the rounds.
+        if found.len().is_multiple_of(2) {
             c.send(ack(message.method.delivery_tag));
             acked.push(number);
         }
