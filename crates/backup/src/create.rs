@@ -74,6 +74,15 @@ impl Target {
                     "{} is not a backup; --replace overwrites it",
                     path.display()
                 );
+                // Without its manifest, the checks that protect the previous backup cannot run.
+                let file = File::open(path).with_context(cannot_write)?;
+                ensure!(
+                    replace
+                        || start.len() < MAGIC.len()
+                        || read_file_manifest(&file).is_ok_and(|it| it.files.is_empty()),
+                    "{} is part of a backup directory, or its manifest is unreadable; --replace overwrites it",
+                    path.display()
+                );
                 path.canonicalize()?
             }
             None => std::path::absolute(path)?,
@@ -93,7 +102,7 @@ impl Target {
         archive(file, Some((temporary, path)))
     }
 
-    /// The backup that this one would replace. A file whose manifest is unreadable cannot be restored, and does not count.
+    /// The backup that this one would replace.
     fn previous(&self) -> Option<Cow<'_, Manifest>> {
         match self {
             Self::Directory(directory) => directory.previous().map(Cow::Borrowed),

@@ -85,15 +85,63 @@ pub(crate) fn only_policies(document: &Value) -> Value {
     policies
 }
 
-/// Marks the queues that are paused in `existing` as paused, so that replacing a queue does not resume it.
-pub fn keep_pauses(document: &mut Value, existing: &Value) {
-    let paused = items(existing, "queues").iter().filter(|queue| queue[PAUSED] == true);
-    let paused: BTreeSet<_> = paused.map(|queue| key_of(queue, &["name", "vhost"])).collect();
-    for queue in document["queues"].as_array_mut().into_iter().flatten() {
-        if queue["type"] != "stream" && paused.contains(&key_of(queue, &["name", "vhost"])) {
-            queue[PAUSED] = true.into();
+/// Gives the queues their state in `existing`, so that replacing a queue neither pauses nor resumes it.
+/// Returns a warning for each running queue that is paused in the document.
+pub fn keep_pauses(document: &mut Value, existing: &Value) -> Vec<String> {
+    let key = |queue: &Value| key_of(queue, &["name", "vhost"]);
+    let paused: BTreeMap<_, _> = items(existing, "queues").iter().map(|it| (key(it), it[PAUSED] == true)).collect();
+    let mut notes = Vec::new();
+    for queue in document["queues"].as_array_mut().into_iter().flatten().filter(|queue| queue["type"] != "stream") {
+        match paused.get(&key(queue)) {
+            Some(true) => queue[PAUSED] = true.into(),
+            Some(false) => {
+                let removed = queue.as_object_mut().and_then(|fields| fields.remove(PAUSED));
+                notes.extend(
+                    removed.map(|_| format!("warning: existing queue ({}) is paused only in the backup", key(queue))),
+                );
+            }
+            None => {}
         }
     }
+    notes
+}
+
+/// Keeps the default queue type of each virtual host that has a queue of that type which the document lacks. With another default,
+/// the clients of that queue could not declare it. Returns a warning for each one.
+pub fn keep_default_queue_types(document: &mut Value, existing: &Value, node_default: &str) -> Vec<String> {
+    let default_of =
+        |vhost: &Value| vhost["metadata"]["default_queue_type"].as_str().unwrap_or(node_default).to_owned();
+    let key = |queue: &Value| key_of(queue, &["name", "vhost", "type"]);
+    let restored: BTreeSet<_> = items(document, "queues").iter().map(key).collect();
+    let others = items(existing, "queues").iter().filter(|it| it["durable"] == true && !restored.contains(&key(it)));
+    let used: BTreeSet<_> = others.map(|queue| (text(queue, "vhost"), text(queue, "type"))).collect();
+    let defaults = items(existing, "vhosts").iter().map(|vhost| (text(vhost, "name"), default_of(vhost)));
+    let kept: BTreeMap<_, _> = defaults.filter(|(name, kind)| used.contains(&(*name, kind.as_str()))).collect();
+    let mut notes = Vec::new();
+    for vhost in document["vhosts"].as_array_mut().into_iter().flatten().filter(|it| it["metadata"].is_object()) {
+        if let Some(kind) = kept.get(text(vhost, "name")).filter(|kind| **kind != default_of(vhost)) {
+            vhost["metadata"]["default_queue_type"] = kind.as_str().into();
+            notes.push(format!(
+                "warning: vhost ({}) keeps the default queue type {kind}, because it has such queues that are not in the backup",
+                key_of(vhost, &["name"])
+            ));
+        }
+    }
+    notes
+}
+
+/// Warns about each user of the document that has access to one of its virtual hosts only in `existing`.
+#[must_use]
+pub fn describe_extra_access(document: &Value, existing: &Value) -> Vec<String> {
+    let names = |section| -> BTreeSet<&str> { items(document, section).iter().map(|it| text(it, "name")).collect() };
+    let (users, vhosts) = (names("users"), names("vhosts"));
+    let [granted, current] = [document, existing]
+        .map(|it| BTreeSet::from_iter(items(it, "permissions").iter().map(|it| [text(it, "user"), text(it, "vhost")])));
+    let extra = current.difference(&granted).filter(|[user, vhost]| users.contains(user) && vhosts.contains(vhost));
+    extra.map(|names| {
+        let [user, vhost] = names.map(str::escape_debug);
+        format!("warning: user '{user}' keeps its access to vhost '{vhost}', which it lacks in the backup; clear_permissions removes it")
+    }).collect()
 }
 
 /// Removes the users and their permissions.

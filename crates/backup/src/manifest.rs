@@ -250,11 +250,14 @@ impl Manifest {
                 || self.queues.iter().any(|queue| live.get(&queue.id).is_some_and(|live| has_any(queue, live))))
     }
 
-    /// The first of the names `incomplete`, `incomplete-2` and so on under which this backup replaces no better one.
+    /// The first of the names `incomplete`, `incomplete-2` and so on under which this backup replaces no better one, and none of
+    /// another cluster.
     pub(crate) fn name_aside(&self, read: impl Fn(&str) -> Option<Self>) -> anyhow::Result<String> {
         let numbered = (2..=MAX_ASIDE).map(|number| format!("incomplete-{number}"));
         let mut names = std::iter::once("incomplete".to_owned()).chain(numbered);
-        let name = names.find(|name| read(name).is_none_or(|stored| !self.is_worse_than(&stored)));
+        let name = names.find(|name| {
+            read(name).is_none_or(|stored| stored.cluster_id == self.cluster_id && !self.is_worse_than(&stored))
+        });
         name.with_context(|| format!("{MAX_ASIDE} incomplete backups exist already; move them to another place"))
     }
 

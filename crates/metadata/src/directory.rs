@@ -35,6 +35,8 @@ pub const PLACEMENT: &str = "placement";
 
 /// Component of the records of running and interrupted restores, in no virtual host. Listings, exports and events omit it.
 pub const RESTORE: &str = "restore";
+/// The name prefix of the [`RESTORE`] parameter that exists while a restore runs.
+pub const RESTORE_CLAIM_PREFIX: &str = "claim/";
 
 /// Component of who made a virtual host, under the name `user`: its predeclared exchanges are that user's. Listings leave it out.
 pub const VHOST_MAKER: &str = "vhost-declared-by";

@@ -4,11 +4,13 @@ use std::path::PathBuf;
 
 use amq_protocol::types::FieldTable;
 use stream_protocol::request::{Call, OffsetSpec};
+use warrenmq_tests::methods::queue_bind;
 use warrenmq_tests::mqtt::{self, Connect, Publish};
 use warrenmq_tests::stream::{StreamClient, WITH_STREAMS};
-use warrenmq_tests::{Node, eventually};
+use warrenmq_tests::{Node, Wire, eventually};
 
-use crate::failures::interrupt_restore;
+use crate::failures::{interrupt_after_definitions, interrupt_restore};
+use crate::replacement::begin_replacement_after;
 use crate::safeguards::back_up;
 use crate::{assert_holds, declare, fails, fill, restore, succeeds};
 
@@ -123,4 +125,62 @@ fn messages_of_an_ended_mqtt_subscription_do_not_bypass_topic_permissions() {
     let mut device = Connect::persistent("device").to(&target);
     succeeds(restore(&target, &path, &["--queue", "mqtt-subscription-deviceqos1"]));
     assert_eq!(device.receive().payload, b"old");
+}
+
+#[test]
+fn an_mqtt_client_that_connects_during_a_restore_is_authorized_again() {
+    let node = mqtt::start("");
+    Connect::persistent("device").to(&node).subscribed("secret", 1).disconnect();
+    let (_, _worker, child) = begin_replacement_after(&node, false, || {
+        Connect::clean("device").to(&node).disconnect();
+        node.ctl_ok(&["set_topic_permissions", "guest", "amq.topic", ".*", "^public"]);
+    });
+    let (mut device, code) = Connect::persistent("device").attempt(mqtt::address(&node));
+    let notes = succeeds(child.wait_with_output().expect("it exits"));
+    // On a busy machine, the client can connect after the import. It is then refused.
+    if code == 0 {
+        assert!(notes.contains("disconnected MQTT client 'device'"), "{notes}");
+        device.closed();
+    }
+}
+
+#[test]
+fn an_offline_mqtt_session_gets_no_forbidden_subscription_and_leaves_no_shared_queue() {
+    let (source, target) = (mqtt::start(""), mqtt::start(""));
+    Connect::persistent("device").to(&source).subscribed("secret", 1).subscribed("$share/g/t", 1).disconnect();
+    target.ctl_ok(&["set_topic_permissions", "guest", "amq.topic", ".*", "^public"]);
+    Connect::persistent("device").to(&target).subscribed("public", 1).disconnect();
+    Connect::clean("writer").to(&target).publish(&Publish::new("public", "live", 1));
+    succeeds(restore(&target, &back_up(&source), &["--if-exists", "skip"]));
+    assert_eq!(Connect::persistent("device").to(&target).receive().payload, b"live");
+    assert_eq!(target.ctl_ok(&["list_queues", "-s", "name"]), "mqtt-subscription-deviceqos1\n");
+}
+
+#[test]
+fn replace_keeps_an_mqtt_session_with_an_unacknowledged_message() {
+    let node = mqtt::start("");
+    let mut device = Connect::persistent("device").to(&node).subscribed("t", 1);
+    let (path, mut writer) = (back_up(&node), Connect::clean("writer").to(&node));
+    writer.publish(&Publish::new("t", "before", 1));
+    device.peek();
+    succeeds(restore(&node, &path, &["--if-exists", "replace"]));
+    writer.publish(&Publish::new("t", "after", 1));
+    assert_eq!(device.receive().payload, b"after");
+}
+
+#[test]
+fn a_subscription_that_appears_during_a_restore_delivers_no_forbidden_topic() {
+    let node = mqtt::start("");
+    let path = back_up(&node);
+    node.ctl_ok(&["add_user", "device", "password"]);
+    node.ctl_ok(&["set_permissions", "device", ".*", ".*", ".*"]);
+    node.ctl_ok(&["set_topic_permissions", "device", "amq.topic", ".*", "^public"]);
+    let mut device = Connect::persistent("device").login("device", "password").to(&node).subscribed("public", 1);
+    interrupt_after_definitions(&node, &path, || {
+        Wire::open(&node).call(queue_bind("mqtt-subscription-deviceqos1", "amq.topic", "secret"));
+        for topic in ["secret", "public"] {
+            Connect::clean("writer").to(&node).publish(&Publish::new(topic, topic, 1));
+        }
+        assert_eq!(device.receive().payload, b"public");
+    });
 }

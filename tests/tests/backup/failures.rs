@@ -1,13 +1,14 @@
 //! Interruptions, full disks and corrupt backups.
 
 use std::fs;
-use std::io::{self, Read as _};
+use std::io::{self, Read as _, Write as _};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use amq_protocol::types::FieldTable;
 use warrenmq_tests::disk::SmallDisk;
+use warrenmq_tests::methods::{table, text};
 use warrenmq_tests::{Node, Setup, Wire, eventually};
 
 use crate::{assert_holds, backup, command, declare, fails, fill, restore, succeeds, verified};
@@ -252,4 +253,63 @@ fn a_message_that_is_too_large_for_the_target_is_refused_before_anything_changes
     succeeds(backup(&source, &path, &[]));
     assert!(fails(restore(&target, &path, &[])).contains("max_message_size"));
     assert_eq!(target.ctl_ok(&["list_queues", "--silent"]), "");
+}
+
+/// Withholds the node's response to the plan of a restore, runs `meanwhile`, and kills the command.
+pub(crate) fn interrupt_after_definitions(target: &Node, path: &Path, meanwhile: impl FnOnce()) {
+    let proxy = tempfile::tempdir().expect("a directory");
+    let listener = UnixListener::bind(proxy.path().join("ctl.sock")).expect("a socket");
+    let mut killed = command("restore", proxy.path(), path, &[]).spawn().expect("it runs");
+    let (mut client, _) = listener.accept().expect("the command connects");
+    let mut node = UnixStream::connect(target.data_dir().join("ctl.sock")).expect("the node listens");
+    let [mut from, mut to] = [&client, &node].map(|socket| socket.try_clone().expect("a socket"));
+    std::thread::spawn(move || io::copy(&mut from, &mut to));
+    let (mut response, mut byte) = (Vec::new(), [0]);
+    while !response.ends_with(b"\"problems\"") {
+        node.read_exact(&mut byte).and_then(|()| client.write_all(&byte)).expect("copied");
+        response.extend(byte);
+    }
+    meanwhile();
+    killed.kill().and_then(|()| killed.wait()).expect("killed");
+}
+
+#[test]
+fn an_interrupted_restore_without_queued_messages_is_reported() {
+    let (node, path) = node_with("", 0);
+    succeeds(backup(&node, &path, &[]));
+    interrupt_after_definitions(&node, &path, || {});
+    assert_eq!(backup(&node, &path, &[]).status.code(), Some(3));
+    assert_reported(&node, "restore_interrupted");
+    succeeds(restore(&node, &path, &[]));
+    succeeds(backup(&node, &path, &[]));
+}
+
+#[test]
+fn the_files_of_a_backup_directory_are_not_overwritten() {
+    let (node, path) = node_with("", 3);
+    succeeds(backup(&node, &path, &[]));
+    for name in file_names(&path) {
+        assert!(fails(backup(&node, &path.join(name), &[])).contains("part of a backup directory"));
+    }
+    assert_eq!(verified(&path)["messages"], 3);
+}
+
+/// A restored stream keeps its timestamps. After a rollback, it also reuses the ID and the offsets of the stream in the previous backup.
+#[test]
+fn a_backup_after_a_rollback_and_a_restore_reuses_no_other_messages() {
+    let (source, mut node) = (Node::start(), Node::start());
+    let [other, daily, cold] = ["other", "daily", "cold"].map(|name| source.directory().join(name));
+    node.kill();
+    assert!(Command::new("cp").arg("-a").arg(node.data_dir()).arg(&cold).status().expect("cp runs").success());
+    node.restart();
+    for (node, path, first) in [(&source, &other, 0), (&node, &daily, 10)] {
+        declare(node, "s", table([("x-queue-type", text("stream"))]));
+        fill(node, "s", first..first + 1, 0);
+        succeeds(backup(node, path, &[]));
+    }
+    node.kill();
+    fs::remove_dir_all(node.data_dir()).and_then(|()| fs::rename(&cold, node.data_dir())).expect("rolled back");
+    node.restart();
+    succeeds(restore(&node, &other, &[]));
+    assert!(succeeds(backup(&node, &daily, &[])).contains("Copied 1 new messages"));
 }

@@ -4,12 +4,12 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
 use amq_protocol::protocol::basic;
-use amq_protocol::types::FieldTable;
-use warrenmq_tests::methods::{consume, queue_bind, queue_declare};
+use amq_protocol::types::{AMQPValue, FieldTable};
+use warrenmq_tests::methods::{consume, queue_bind, queue_declare, table};
 use warrenmq_tests::{Node, Setup, Wire, With as _, eventually};
 
 use crate::safeguards::{back_up, start};
-use crate::{backup, command, fill, restore, succeeds};
+use crate::{backup, command, declare, fails, fill, restore, succeeds};
 
 /// Enough queues that a test can act between the first deletion and the last.
 const QUEUES: usize = 40;
@@ -17,12 +17,18 @@ const REPLACE: [&str; 2] = ["--if-exists", "replace"];
 
 /// Starts to replace queues that have a consumer and a binding newer than the backup. Returns after the first one is deleted.
 fn begin_replacement(node: &Node, auto_delete: bool) -> (PathBuf, Wire, Child) {
+    begin_replacement_after(node, auto_delete, || {})
+}
+
+/// The same, with a step between the backup and the restore.
+pub(crate) fn begin_replacement_after(node: &Node, auto_delete: bool, change: impl FnOnce()) -> (PathBuf, Wire, Child) {
     let (mut worker, names) = (Wire::open(node), Vec::from_iter((0..QUEUES).map(|number| format!("q{number}"))));
     for name in &names {
         worker.call(queue_declare(name).with(|m| (m.durable, m.auto_delete) = (true, auto_delete)));
         fill(node, name, 0..1, 0);
     }
     let path = back_up(node);
+    change();
     for name in &names {
         worker.call(queue_bind(name, "amq.fanout", ""));
         worker.call(consume(name, name));
@@ -93,4 +99,48 @@ fn a_paused_queue_stays_paused() {
     worker.call(consume("q", "worker"));
     succeeds(restore(&node, &path, &REPLACE));
     assert_eq!(node.ctl_ok(&["list_queues", "-s", "paused", "messages"]), "true\t3\n");
+}
+
+#[test]
+fn a_resumed_queue_is_not_paused_again() {
+    let node = start(FieldTable::default());
+    node.ctl_ok(&["pause_queue", "q"]);
+    let path = back_up(&node);
+    node.ctl_ok(&["resume_queue", "q"]);
+    assert!(succeeds(restore(&node, &path, &REPLACE)).contains("paused only in the backup"));
+    assert_eq!(node.ctl_ok(&["list_queues", "-s", "paused", "messages"]), "false\t3\n");
+}
+
+#[test]
+fn the_default_queue_type_stays_while_a_newer_queue_needs_it() {
+    let node = Node::start();
+    let path = back_up(&node);
+    node.ctl_ok(&["update_vhost_metadata", "/", "--default-queue-type", "quorum"]);
+    declare(&node, "newer", FieldTable::default());
+    succeeds(restore(&node, &path, &REPLACE));
+    declare(&node, "newer", FieldTable::default());
+    node.ctl_ok(&["delete_queue", "newer"]);
+    succeeds(restore(&node, &path, &REPLACE));
+    declare(&node, "newer", FieldTable::default());
+    assert_eq!(node.ctl_ok(&["list_queues", "-s", "type"]), "classic\n");
+}
+
+#[test]
+fn a_queue_that_a_client_declares_meanwhile_with_a_limit_is_reported() {
+    let node = start(FieldTable::default());
+    let mut client = Wire::open(&node);
+    let (path, _worker, child) = begin_replacement_after(&node, false, || _ = node.ctl_ok(&["delete_queue", "q"]));
+    client.send(
+        queue_declare("q")
+            .with(|m| (m.durable, m.arguments) = (true, table([("x-max-length", AMQPValue::LongInt(1))]))),
+    );
+    let output = child.wait_with_output().expect("it exits");
+    // On a busy machine, the restore can declare the queue first.
+    if node.ctl_ok(&["list_queues", "arguments"]).contains("x-max-length") {
+        assert!(fails(output).contains("which a client has declared"));
+        assert_eq!(backup(&node, &path, &[]).status.code(), Some(3));
+        node.ctl_ok(&["delete_queue", "q"]);
+        succeeds(restore(&node, &path, &["--queue", "q"]));
+    }
+    assert_eq!(Wire::open(&node).ready("q"), 3);
 }

@@ -30,6 +30,10 @@ fn a_restore_adds_retained_messages_and_overwrites_them_only_with_replace() {
     succeeds(restore(&target, &path, &["--if-exists", "replace"]));
     assert_eq!(retained(&target, "status"), b"old");
 
+    let short = mqtt::start("");
+    short.set_watermark(1);
+    assert!(fails(restore(&short, &path, &[])).contains("could raise the memory alarm"));
+
     let small = mqtt::start("mqtt.retained_message_store.max_messages = 1\n");
     assert!(fails(restore(&small, &path, &[])).contains("not restored: 1 retained MQTT messages"));
 }

@@ -273,3 +273,11 @@ fn messages_that_are_dead_lettered_with_their_own_key_push_no_live_ones_out_of_a
     );
     assert!(fails(restore(&target, &back_up(&source), &[])).contains("could push those of queue 'q' out"));
 }
+
+#[test]
+fn the_access_that_only_the_new_installation_grants_is_reported() {
+    let (source, target) = (Node::start(), Node::start());
+    assert!(!succeeds(restore(&target, &back_up(&source), &[])).contains("keeps its access"));
+    source.ctl_ok(&["clear_permissions", "guest"]);
+    assert!(succeeds(restore(&target, &back_up(&source), &[])).contains("'guest' keeps its access to vhost '/'"));
+}

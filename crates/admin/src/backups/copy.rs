@@ -76,6 +76,8 @@ pub(super) fn send(
     let failed = "the backup command has failed";
     let mut requests = Reader::new(socket);
     let base: Option<Manifest> = requests.json(Kind::Manifest).context(failed)?;
+    // Restored messages keep their age, so `continues` cannot tell them from those of the previous backup.
+    let base = base.filter(|base| !status::has_restored_since(node, base.created_ms));
     if let Some(base) = base.filter(|base| base.cluster_id == manifest.cluster_id && base.validate().is_ok()) {
         let previous: BTreeMap<u64, &QueueEntry> = base.queues.iter().map(|queue| (queue.id, queue)).collect();
         for (entry, source) in manifest.queues.iter_mut().zip(&sources) {

@@ -9,6 +9,7 @@ mod connected_clients;
 mod copy;
 mod forecast;
 mod live_messages;
+mod mqtt_sessions;
 mod pending_definitions;
 mod plan;
 mod policy_order;

@@ -5,7 +5,10 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
 use backup::block::BLOCK_BYTES;
-use backup::definitions::{add_routes, items, reconcile, withhold_link_changes, withhold_privileged};
+use backup::definitions::{
+    add_routes, describe_extra_access, items, keep_default_queue_types, reconcile, withhold_link_changes,
+    withhold_privileged,
+};
 use backup::protocol::{IfExists, Report, RestorePlan};
 use backup::{QueueEntry, QueueKind};
 use inboxes::FeatureLevel;
@@ -14,6 +17,7 @@ use serde_json::Value;
 use shovel::STOPPED;
 use topology::QueueRecord;
 
+use super::mqtt_sessions::MqttPlan;
 use super::record::{Incomplete, Progress};
 use crate::definitions::VhostDefaults;
 use crate::parameters::check_relaxed;
@@ -95,18 +99,17 @@ impl Admin {
         Ok(())
     }
 
-    /// Decides about each queue, and changes nothing. `existing` has the node's definitions. `withheld` has the IDs of the
-    /// queues whose MQTT clients are connected and may lack access to their topics.
+    /// Decides about each queue, and changes nothing. `existing` has the node's definitions.
     pub(super) async fn plan_queues<'a>(
         &mut self,
         plan: &'a RestorePlan,
         existing: &Value,
         incomplete: &Incomplete,
-        withheld: &BTreeSet<u64>,
+        mqtt: &MqttPlan,
     ) -> anyhow::Result<(Report, Replaced<'a>)> {
         let (current, wanted, backup) = (queues_of(existing), queues_of(&plan.manifest.definitions), backup_id(plan));
         let (omitted, entries): (Vec<_>, Vec<_>) =
-            plan.manifest.queues.iter().partition(|it| withheld.contains(&it.id));
+            plan.manifest.queues.iter().partition(|it| mqtt.withheld.contains_key(&it.id));
         let stream_consumers = self.count_stream_consumers(plan).await;
         let targets: Vec<_> = entries.iter().map(|entry| self.target_of(plan, entry)).collect();
         let count = |record: &Arc<QueueRecord>| {
@@ -132,10 +135,7 @@ impl Admin {
         let mut obstacles = Vec::new();
         let (mut report, mut conflicts, mut replaced) = (Report::default(), Vec::new(), Replaced::default());
         for entry in omitted {
-            report.omit(
-                plan.if_exists,
-                format!("{entry}, whose MQTT client is connected and may lack access to its topics"),
-            );
+            report.omit(plan.if_exists, format!("{entry}, {}", mqtt.withheld[&entry.id]));
         }
         for (entry, target) in entries.iter().copied().zip(targets) {
             let Some(record) = target else {
@@ -190,7 +190,10 @@ impl Admin {
                     report.notes.push(format!("replacing {entry}, which {state}"));
                     let is_idle = counts.consumers == 0 && counts.ready == messages && !record.id.is_stream();
                     let is_unchanged = is_compatible && current.get(&key) == wanted.get(&key);
-                    if record.delays.is_some() || is_unchanged && is_idle && !needs_new_id {
+                    let is_of_session = is_compatible
+                        && !record.id.is_stream()
+                        && mqtt.session_queues.contains(&[key.0.into(), key.1.into()]);
+                    if record.delays.is_some() || is_of_session || is_unchanged && is_idle && !needs_new_id {
                         replaced.purged.push((entry, record));
                     } else {
                         let definition =
@@ -327,6 +330,12 @@ impl Admin {
         if let Some(queues) = existing["queues"].as_array_mut() {
             queues
                 .retain(|it| !it["vhost"].as_str().zip(it["name"].as_str()).is_some_and(|key| deleted.contains(&key)));
+        }
+        if may_overwrite {
+            report.notes.extend(keep_default_queue_types(document, &existing, self.default_queue_type()));
+        }
+        if plan.manifest.cluster_id != self.cluster_id() {
+            report.notes.extend(describe_extra_access(document, &existing));
         }
         report.notes.extend(reconcile(document, &existing, may_overwrite));
         let routes = add_routes(document, &existing, &deleted);

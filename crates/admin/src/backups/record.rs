@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use inboxes::MetadataInput;
-use metadata::{AdminOp, Change, OwnerNode, RESTORE};
+use metadata::{AdminOp, Change, OwnerNode, RESTORE, RESTORE_CLAIM_PREFIX};
 use node::Node;
 use queue::QueueId;
 use serde::{Deserialize, Serialize};
@@ -18,7 +18,6 @@ use tokio::time::{Instant, sleep};
 use super::TURN_TIMEOUT;
 use crate::Admin;
 
-const CLAIM_PREFIX: &str = "claim/";
 const QUEUES_PREFIX: &str = "queues/";
 /// The queues in one parameter. Each takes about 100 bytes, and a metadata change has at most 1 MiB.
 const QUEUES_PER_PARAMETER: usize = 5000;
@@ -93,7 +92,8 @@ impl Admin {
 
     /// The node on which a restore is running.
     pub(crate) fn restoring_node(&self) -> Option<String> {
-        let (_, claim) = self.restore_parameters(CLAIM_PREFIX).into_iter().find(|(_, claim)| self.is_live(claim))?;
+        let (_, claim) =
+            self.restore_parameters(RESTORE_CLAIM_PREFIX).into_iter().find(|(_, claim)| self.is_live(claim))?;
         Some(claim["node"].as_str()?.to_owned())
     }
 
@@ -102,12 +102,13 @@ impl Admin {
     /// A restore proceeds when its own claim is applied and it sees no other. Of several claims, those with higher names withdraw.
     pub(super) async fn claim_restore(&mut self) -> anyhow::Result<Claim> {
         let OwnerNode { run, member } = self.node.peers().owner_node();
-        let claim = Claim { node: Arc::clone(&self.node), name: format!("{CLAIM_PREFIX}{run:020}") };
+        let claim = Claim { node: Arc::clone(&self.node), name: format!("{RESTORE_CLAIM_PREFIX}{run:020}") };
         let value = json!({"run": run, "member": member, "node": self.node.settings().node_name});
         self.link.change(change(&claim.name, Some(value))).await.context("cannot record the restore")?;
         let deadline = Instant::now() + TURN_TIMEOUT;
         loop {
-            let others = self.restore_parameters(CLAIM_PREFIX).into_iter().filter(|(name, _)| *name != claim.name);
+            let others =
+                self.restore_parameters(RESTORE_CLAIM_PREFIX).into_iter().filter(|(name, _)| *name != claim.name);
             let (live, stale): (Vec<_>, Vec<_>) = others.partition(|(_, other)| self.is_live(other));
             let Some((name, other)) = live.first() else {
                 self.link.changes(stale.iter().map(|(name, _)| change(name, None)).collect()).await;

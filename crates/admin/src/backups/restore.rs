@@ -23,7 +23,7 @@ use topology::QueueRecord;
 use super::connected_clients::PublisherNames;
 use super::plan::backup_id;
 use super::record::{Claim, NOTHING_MISSING, Progress};
-use super::{Connection, batches, on_thread};
+use super::{Connection, batches, on_thread, status};
 use crate::Admin;
 
 /// The most bytes that are sent to shards and not yet committed. A quarter of a log file is a second limit, so that they fit into a
@@ -70,9 +70,10 @@ impl Admin {
         self.read_barrier().await?;
         let (existing, mut incomplete) = (self.export_exact_definitions(), self.incomplete_queues());
         self.add_pending_routes(&mut plan);
-        keep_pauses(&mut plan.manifest.definitions, &existing);
-        let withheld = self.withhold_mqtt_subscriptions(&mut plan.manifest, &existing);
-        let (mut report, replaced) = self.plan_queues(&plan, &existing, &incomplete, &withheld).await?;
+        let mut pauses = keep_pauses(&mut plan.manifest.definitions, &existing);
+        let mqtt = self.plan_mqtt_sessions(&mut plan, &existing);
+        let (mut report, replaced) = self.plan_queues(&plan, &existing, &incomplete, &mqtt).await?;
+        report.notes.append(&mut pauses);
         let outdated = self.node.peers().member_below(FeatureLevel::RELAXED_VALIDATION);
         if let Some(node) = &outdated
             && plan.manifest.queues.iter().any(|entry| !entry.attempts.is_empty())
@@ -83,6 +84,7 @@ impl Admin {
         let mut definitions = plan.manifest.definitions.clone();
         let routes = self.reconcile_definitions(&mut definitions, existing, &replaced, &plan, &mut report).await?;
         self.check_storage_limits(&plan, &replaced, &mut report).await?;
+        let restores_retained = self.has_memory_for_retained(&plan.manifest, &mut report).await;
         let Some(claim) = claim else { return connection.send(Kind::Control, serde_json::to_vec(&report)?).await };
         tracing::info!(messages = plan.manifest.messages(), "restore started");
         self.audit("backup.restore", "", "").with("messages", plan.manifest.messages()).started();
@@ -91,15 +93,28 @@ impl Admin {
         defer_queue_limits(&mut definitions, &mut last, has_limit);
         // The deletion of a replaced stream ends its publishers, which then reconnect with their own IDs.
         let mut behind = self.publishers_behind_backup(&plan).await;
+        if !plan.is_import {
+            // The next change waits for the commit of this one.
+            status::record_restore(&self.node);
+        }
         self.begin_definitions(&claim, &plan, routes).await?;
         // Also after a failure, the queues that were deleted until then are declared again.
         let cleared = self.clear(&replaced).await;
         let imported = self.restore_definitions(&plan, &definitions, &mut report).await;
         cleared.and(imported).context("the restore is incomplete; repeat the command to complete it")?;
         let accepted: BTreeSet<u64> = std::mem::take(&mut report.accepted).into_iter().collect();
+        let (backup, stricter) = (backup_id(&plan), self.queues_declared_stricter(&definitions));
         let (mut targets, mut entries) = (Targets::new(), Vec::new());
         for entry in plan.manifest.queues.iter().filter(|entry| accepted.contains(&entry.id)) {
             match self.target_of(&plan, entry).filter(|record| self.is_compatible(&plan, entry, record)) {
+                Some(record) if stricter.contains(&record.id) && !entry.live.is_empty() => {
+                    report.problems.push(format!(
+                        "the messages of {entry}, which a client has declared with a lower TTL or limit, or another dead letter \
+                         route. Delete the queue or accept these settings, and then restore it with --queue"
+));
+                    let progress = backup.clone().map(|backup| Progress { backup, next: Some(0), is_replace: false });
+                    incomplete.extend(progress.map(|progress| (record.id.0, progress)));
+                }
                 Some(record) => {
                     let attempts = if outdated.is_some() { Vec::new() } else { entry.attempts.clone() };
                     targets.insert(entry.id, (QueueEntry { attempts, ..entry.clone() }, Arc::clone(&record)));
@@ -110,7 +125,7 @@ impl Admin {
             }
         }
         report.accepted = targets.keys().copied().collect();
-        let backup = backup_id(&plan);
+        self.close_late_mqtt_clients(&plan, mqtt, &mut report).await;
         let is_replace = plan.if_exists == IfExists::Replace;
         let progress_of = |next: &dyn Fn(&QueueEntry) -> Option<u64>| {
             let of_queue = |(entry, record): &(&QueueEntry, Arc<QueueRecord>)| {
@@ -123,7 +138,11 @@ impl Admin {
         };
         incomplete.extend(progress_of(&|_| None));
         self.store_incomplete(&claim, &incomplete).await?;
-        self.end_definitions(&claim, &plan).await?;
+        // One of the two records must remain until the retained messages and the links are restored too.
+        let has_messages = entries.iter().any(|(entry, _)| !entry.live.is_empty());
+        if has_messages {
+            self.end_definitions(&claim, &plan).await?;
+        }
         // If the command has exited, the next read fails, and the progress is recorded as for any interruption.
         let _ = connection.send(Kind::Control, serde_json::to_vec(&report)?).await;
 
@@ -161,10 +180,15 @@ impl Admin {
                 report.problems.push(format!("{entry}, which expired or was deleted during the restore"));
             }
         }
-        self.restore_retained(&plan.manifest, plan.if_exists, &mut report).await;
+        if restores_retained {
+            self.restore_retained(&plan.manifest, plan.if_exists, &mut report).await;
+        }
         self.restore_definitions(&plan, &last, &mut report).await?;
         entries.iter().filter(|_| backup.is_some()).for_each(|(_, record)| _ = incomplete.remove(&record.id.0));
         self.store_incomplete(&claim, &incomplete).await?;
+        if !has_messages {
+            self.end_definitions(&claim, &plan).await?;
+        }
         claim.release(self).await;
         tracing::info!("restore completed");
         connection.send(Kind::Control, serde_json::to_vec(&report)?).await

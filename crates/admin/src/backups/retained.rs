@@ -9,6 +9,7 @@ use metadata::mqtt::{Message, Retained};
 use metadata::{Applied, Change};
 use node::retained_for_backup;
 use runtime::clock;
+use serde_json::Value;
 
 use crate::Admin;
 
@@ -30,6 +31,35 @@ impl Admin {
                 }
             }
         }
+    }
+
+    /// Whether the retained messages fit below the memory high watermark of each node. No consumer could clear their alarm.
+    pub(super) async fn has_memory_for_retained(&mut self, manifest: &Manifest, report: &mut Report) -> bool {
+        let growth = |message: &RetainedMessage| {
+            let stored = self.node.vhost(&message.vhost).map_or(0, |vhost| {
+                let state = vhost.mqtt();
+                let next = state.retained_from(Bound::Included(&message.topic)).next();
+                next.filter(|(topic, _)| *topic == message.topic).map_or(0, |(_, it)| it.message.payload.len())
+            });
+            message.payload.len().saturating_sub(stored) as u64
+        };
+        let needed: u64 = manifest.retained.iter().map(growth).sum();
+        if needed == 0 {
+            return true;
+        }
+        for node in self.node_figures().await {
+            let number = |field: &str| node.get(field).and_then(Value::as_u64);
+            let Some((used, limit)) = number("mem_used").zip(number("mem_limit")) else { continue };
+            if used.saturating_add(needed) >= limit {
+                let (count, name) = (manifest.retained.len(), node["name"].as_str().unwrap_or_default());
+                report.problems.push(format!(
+                    "{count} retained MQTT messages, whose {needed} bytes could raise the memory alarm on node {name}. Raise its \
+                     memory high watermark, and restore again with --if-exists skip"
+                ));
+                return false;
+            }
+        }
+        true
     }
 
     /// Stores the messages that have not expired. A topic that has another message keeps it, except with [`IfExists::Replace`].

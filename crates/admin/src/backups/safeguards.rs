@@ -7,9 +7,11 @@ use backup::QueueEntry;
 use backup::definitions::items;
 use backup::protocol::{IfExists, Report, RestorePlan};
 use metadata::{AdminOp, Op};
+use queue::QueueId;
 use serde_json::Value;
-use topology::{DestinationKind, QueueRecord, Topology};
+use topology::{DestinationKind, QueueRecord, Topology, values};
 
+use super::forecast::removes_more;
 use super::plan::Replaced;
 use crate::Admin;
 use crate::vhost_storage::VhostSelection;
@@ -117,6 +119,24 @@ impl Admin {
             }
         }
         Ok(notes)
+    }
+
+    /// The queues of an imported document that a client has declared first, with arguments that can drop more messages.
+    /// The checks of the plan have assumed the arguments of the document.
+    pub(super) fn queues_declared_stricter(&self, document: &Value) -> BTreeSet<QueueId> {
+        let stricter = |item: &Value| {
+            let vhost = self.node.vhost(item["vhost"].as_str()?)?;
+            let topology = vhost.read();
+            let queue = topology
+                .find_queue(item["name"].as_str()?)
+                .filter(|it| values::object(&it.arguments) != item["arguments"])?;
+            let arguments = values::checked_table(item["arguments"].as_object()?).ok()?;
+            let mut planned = topology.settings_for(queue.kind, &queue.name, &arguments);
+            // Each MQTT connection sets the expiry of its queues.
+            planned.limits.expires_ms = queue.settings.limits.expires_ms;
+            removes_more(&planned, &queue.settings).then_some(queue.id)
+        };
+        items(document, "queues").iter().filter_map(stricter).collect()
     }
 
     /// Checks that a queue can be deleted and declared again. Returns a note if that changes the routing of other queues.

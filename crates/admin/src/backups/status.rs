@@ -5,6 +5,7 @@ use std::io;
 use std::path::Path;
 
 use inboxes::{FeatureLevel, MetadataInput};
+use metadata::RESTORE;
 use node::Node;
 use runtime::clock;
 use serde_json::{Value, json};
@@ -14,6 +15,7 @@ use crate::Admin;
 
 const PREFIX: &str = "backup/";
 const STORED: &str = "backup/stored";
+const RESTORED: &str = "backup/restored";
 const FAILED: &str = "backup/failed";
 /// The part of an error that is recorded. The log has all of it.
 const MAX_ERROR_CHARS: usize = 500;
@@ -36,6 +38,16 @@ pub(super) fn record_stored(node: &Node, LastBackup { created_ms, bytes }: LastB
 pub(super) fn record_failure(node: &Node, error: &str) {
     let error: String = error.chars().take(MAX_ERROR_CHARS).collect();
     record(node, FAILED, Some(json!({"node": node.settings().node_name, "time": clock::now_ms(), "error": error})));
+}
+
+pub(super) fn record_restore(node: &Node) {
+    record(node, RESTORED, Some(json!({"time": clock::now_ms()})));
+}
+
+/// Whether a restore has begun at or after this time.
+pub(super) fn has_restored_since(node: &Node, time_ms: u64) -> bool {
+    let parameters = node.directory().parameters();
+    parameters.get("", RESTORE, RESTORED).is_some_and(|record| record["time"].as_u64() >= Some(time_ms))
 }
 
 /// The last successful backup. Both fields are 0 if there was none.

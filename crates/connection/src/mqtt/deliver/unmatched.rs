@@ -1,5 +1,7 @@
 //! Deliveries whose topic name matches no filter. The exchange matches routing keys, whose words are not always the topic's levels.
 
+use metadata::mqtt::session_queues;
+use metadata::{RESTORE, RESTORE_CLAIM_PREFIX};
 use mqtt::convert::Stored;
 use mqtt::{Qos, topic};
 use queue::Outcome;
@@ -42,17 +44,38 @@ impl Adapter<'_> {
         }
         // The message preceded an UNSUBSCRIBE, or it was routed by another binding or the default exchange. In a resumed session,
         // another user can have ended the subscription. A key with one of these characters can be a false match of an ended one.
-        let needs_permission =
-            exchange == self.settings().exchange && (self.mqtt.farewell.is_resumed || key.contains(['/', '+']));
-        if is_false_match || needs_permission && !self.may_read(exchange, key)? {
+        let needs_permission = exchange == self.settings().exchange
+            && (self.mqtt.farewell.is_resumed || key.contains(['/', '+']))
+            || self.may_match_restored_subscription(&words);
+        if is_false_match || needs_permission && !self.may_read(key)? {
             return Err(Outcome::Ack.into());
         }
         Ok((Qos::AtLeastOnce, 0))
     }
 
+    /// Whether a running restore can have added a subscription for these words. It closes this connection only afterwards.
+    fn may_match_restored_subscription(&self, words: &str) -> bool {
+        let directory = self.mqtt.node.directory();
+        if !directory
+            .parameters()
+            .select(Some(""), Some(RESTORE), None)
+            .any(|(_, _, name, _)| name.starts_with(RESTORE_CLAIM_PREFIX))
+        {
+            return false;
+        }
+        let (topology, mapping) = (self.session.vhost().read(), mapping(&self.mqtt.node));
+        let names = session_queues(&self.mqtt.client_id);
+        let queues = names.iter().filter_map(|name| topology.find_queue(name));
+        queues.flat_map(|queue| topology.bindings_to_queue(queue.id)).any(|binding| {
+            let mut filter = String::new();
+            mapping.keys.filter(binding.routing_key, &mut filter);
+            binding.source == mapping.exchange && topic::matches(&filter, words)
+        })
+    }
+
     /// Whether the user may read a routing key. A backend failure closes the connection, which requeues the delivery.
-    fn may_read(&mut self, exchange: &str, key: &str) -> Result<bool, Withheld> {
-        let is_allowed = match self.session.authorize_topic_read(exchange, key) {
+    fn may_read(&mut self, key: &str) -> Result<bool, Withheld> {
+        let is_allowed = match self.session.authorize_topic_read(&self.settings().exchange, key) {
             Ok(()) => true,
             Err(session::Error::Refused(refusal)) if !refusal.is_unverified() => false,
             Err(error) => {

@@ -1,0 +1,185 @@
+//! Protects existing MQTT sessions from a restore. Only a CONNECT loads and authorizes the stored subscriptions of a session.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use backup::QueueKind;
+use backup::definitions::{MQTT_SESSIONS, items};
+use backup::protocol::{Report, RestorePlan};
+use metadata::mqtt::{session_queues, shared_queue};
+use serde_json::Value;
+
+use super::connected_clients::column;
+use crate::Admin;
+
+/// A virtual host and a queue name.
+type QueueName = [String; 2];
+
+const CONNECTED: &str = "whose MQTT client is connected and may lack access to its topics";
+const OFFLINE: &str = "whose MQTT client has other subscriptions now and may lack access to its topics";
+const WITHOUT_MEMBERS: &str = "whose MQTT clients no longer have that shared subscription";
+
+/// The MQTT sessions at the start of a restore, and their effect on its plan.
+#[derive(Default)]
+pub(super) struct MqttPlan {
+    /// The reason for each omitted queue, by its ID in the backup.
+    pub(super) withheld: BTreeMap<u64, &'static str>,
+    /// The queues of the existing sessions. A client that reconnects while its queue is deleted loses the rest of its session.
+    pub(super) session_queues: BTreeSet<QueueName>,
+    /// The queues that must get no other subscriptions, each with the reason.
+    protected: BTreeMap<QueueName, &'static str>,
+    /// The queues whose connections would deliver a message of a forbidden topic. Only a resumed session checks each message.
+    unchecked: BTreeSet<QueueName>,
+    /// The queues that get other subscriptions.
+    changed: BTreeSet<QueueName>,
+    /// The IDs of the connections that own a session.
+    connections: BTreeSet<u64>,
+}
+
+fn fields<const N: usize>(item: &Value, names: [&str; N]) -> [String; N] {
+    names.map(|name| item[name].as_str().unwrap_or_default().to_owned())
+}
+
+fn bound_queue(binding: &Value) -> Option<QueueName> {
+    (binding["destination_type"] == "queue").then(|| fields(binding, ["vhost", "destination"]))
+}
+
+fn queues_of(vhost: &str, client_id: &str) -> [QueueName; 2] {
+    session_queues(client_id).map(|queue| [vhost.to_owned(), queue])
+}
+
+fn shared_filters(session: &Value) -> impl Iterator<Item = &str> {
+    session["shared_subscriptions"].as_object().into_iter().flatten().map(|(filter, _)| filter.as_str())
+}
+
+fn shared_queues(definitions: &Value) -> BTreeSet<QueueName> {
+    let mut queues = BTreeSet::new();
+    for session in items(definitions, MQTT_SESSIONS) {
+        let [vhost] = fields(session, ["vhost"]);
+        queues.extend(shared_filters(session).map(|filter| [vhost.clone(), shared_queue(filter)]));
+    }
+    queues
+}
+
+fn retain(definitions: &mut Value, section: &str, keep: impl FnMut(&Value) -> bool) {
+    if let Some(Value::Array(items)) = definitions.get_mut(section) {
+        items.retain(keep);
+    }
+}
+
+impl Admin {
+    fn survey_mqtt_sessions(&self, plan: &RestorePlan, queues: &BTreeSet<QueueName>) -> MqttPlan {
+        let mut mqtt = MqttPlan::default();
+        for vhost in self.node.directory().vhosts() {
+            let permissions = self.select_topic_permissions(None, Some(vhost.name()));
+            let restricted: BTreeSet<_> = permissions.iter().map(|row| column(row, "user")).collect();
+            let state = vhost.mqtt();
+            for (client_id, session) in state.sessions() {
+                let own = queues_of(vhost.name(), client_id);
+                let is_restricted = state.user(client_id).is_none_or(|user| restricted.contains(user));
+                mqtt.session_queues.extend(own.clone());
+                if let Some(owner) = session.owner.filter(|owner| !self.node.peers().has_ended(owner.node)) {
+                    mqtt.connections.insert(owner.connection);
+                    mqtt.unchecked.extend(own.iter().filter(|_| is_restricted && !session.is_resumed).cloned());
+                    mqtt.protected.extend(own.map(|queue| (queue, CONNECTED)));
+                } else if is_restricted
+                    && !plan.selects_queues
+                    && (!session.shared.is_empty() || own.iter().any(|queue| queues.contains(queue)))
+                {
+                    // With one forbidden subscription, the client could not connect to receive its messages.
+                    mqtt.protected.extend(own.map(|queue| (queue, OFFLINE)));
+                }
+            }
+        }
+        mqtt
+    }
+
+    /// Removes the sessions, subscriptions and queues from a plan that would harm an existing session.
+    pub(super) fn plan_mqtt_sessions(&self, plan: &mut RestorePlan, existing: &Value) -> MqttPlan {
+        let queues: BTreeSet<_> = items(existing, "queues").iter().map(|it| fields(it, ["vhost", "name"])).collect();
+        let mut mqtt = self.survey_mqtt_sessions(plan, &queues);
+        let (definitions, entries) = (&mut plan.manifest.definitions, &plan.manifest.queues);
+        let shared = shared_queues(definitions);
+        retain(definitions, MQTT_SESSIONS, |session| {
+            let [vhost, client_id] = fields(session, ["vhost", "client_id"]);
+            let own = queues_of(&vhost, &client_id);
+            let is_new = !mqtt.session_queues.contains(&own[0]);
+            mqtt.changed.extend(own.into_iter().filter(|_| is_new));
+            is_new
+        });
+        // Only the departure of its last member deletes the queue of a shared subscription.
+        let with_members = &shared_queues(definitions) | &shared_queues(existing);
+        let abandoned = shared.difference(&with_members).map(|queue| (queue.clone(), WITHOUT_MEMBERS));
+        let mut withheld: BTreeMap<_, _> = abandoned.chain(mqtt.protected.clone()).collect();
+        withheld.retain(|queue, _| !queues.contains(queue));
+        let filled = entries.iter().filter(|it| !it.live.is_empty()).map(|it| [it.vhost.clone(), it.name.clone()]);
+        withheld.extend(filled.filter(|queue| mqtt.unchecked.contains(queue)).map(|queue| (queue, CONNECTED)));
+
+        let route = |binding: &Value| fields(binding, ["vhost", "destination", "source", "routing_key"]);
+        let routes: BTreeSet<_> = items(existing, "bindings").iter().map(route).collect();
+        retain(definitions, "bindings", |binding| {
+            let Some(queue) = bound_queue(binding) else { return true };
+            let is_new = !routes.contains(&route(binding));
+            if let Some(&reason) = mqtt.protected.get(&queue).or_else(|| withheld.get(&queue)) {
+                withheld.extend(is_new.then_some((queue, reason)));
+                return false;
+            }
+            mqtt.changed.extend(is_new.then_some(queue));
+            true
+        });
+        retain(definitions, "queues", |queue| !withheld.contains_key(&fields(queue, ["vhost", "name"])));
+        let entries = entries.iter().filter(|entry| entry.kind == QueueKind::Queue);
+        mqtt.withheld =
+            entries.filter_map(|it| Some((it.id, *withheld.get(&[it.vhost.clone(), it.name.clone()])?))).collect();
+        mqtt
+    }
+
+    /// Closes the connections that began after `mqtt` was planned and whose sessions the restore changes.
+    /// Their next CONNECT loads and authorizes the whole session. The definitions must be imported.
+    pub(super) async fn close_late_mqtt_clients(
+        &mut self,
+        plan: &RestorePlan,
+        mut mqtt: MqttPlan,
+        report: &mut Report,
+    ) {
+        for session in items(&plan.manifest.definitions, MQTT_SESSIONS) {
+            let [vhost, client_id] = fields(session, ["vhost", "client_id"]);
+            let found = self.node.vhost(&vhost).and_then(|it| it.mqtt().session(&client_id).cloned());
+            if found.is_some_and(|found| shared_filters(session).any(|filter| !found.shared.contains_key(filter))) {
+                let [vhost, client_id] = [vhost.escape_debug(), client_id.escape_debug()];
+                report.problems.push(format!(
+                    "the shared subscriptions of MQTT client '{client_id}' in vhost '{vhost}', which connected during the \
+                     restore and must subscribe again"
+                ));
+            }
+        }
+        let accepted: BTreeSet<_> = report.accepted.iter().copied().collect();
+        let filled = plan.manifest.queues.iter().filter(|it| accepted.contains(&it.id) && !it.live.is_empty());
+        mqtt.changed.extend(filled.map(|it| [it.vhost.clone(), it.name.clone()]));
+        if self.node.directory().vhosts().iter().all(|vhost| vhost.mqtt().sessions().next().is_none()) {
+            return;
+        }
+        // An imported session can overwrite the claim of a connection, so the sessions do not name all of them.
+        for connection in self.connections().await {
+            let mut properties = connection.client_properties.as_array().into_iter().flatten();
+            let Some(client_id) = properties.find(|it| it[0] == "client_id").and_then(|it| it[2].as_str()) else {
+                continue;
+            };
+            let Some(vhost) = self.node.vhost(&connection.vhost) else { continue };
+            let owner = vhost.mqtt().session(client_id).and_then(|session| session.owner);
+            let is_changed = |queue: &QueueName| {
+                mqtt.changed.contains(queue)
+                    && vhost.read().find_queue(&queue[1]).is_none_or(|it| it.exclusive_owner.is_none())
+            };
+            if connection.protocol.contains("MQTT")
+                && owner.is_none_or(|owner| !mqtt.connections.contains(&owner.connection))
+                && queues_of(vhost.name(), client_id).iter().any(is_changed)
+                && self.close_connection(&connection.pid, "a restore has changed the MQTT session").await.is_ok()
+            {
+                let [vhost, client_id] = [vhost.name(), client_id].map(str::escape_debug);
+                report.notes.push(format!(
+                    "warning: disconnected MQTT client '{client_id}' in vhost '{vhost}', which connected while its session was restored"
+                ));
+            }
+        }
+    }
+}
