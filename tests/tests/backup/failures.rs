@@ -279,7 +279,7 @@ fn an_interrupted_restore_without_queued_messages_is_reported() {
     succeeds(backup(&node, &path, &[]));
     interrupt_after_definitions(&node, &path, || {});
     assert_eq!(backup(&node, &path, &[]).status.code(), Some(3));
-    assert_reported(&node, "restore_interrupted");
+    assert_reported(&node, "restore was interrupted");
     succeeds(restore(&node, &path, &[]));
     succeeds(backup(&node, &path, &[]));
 }
