@@ -294,16 +294,18 @@ fn the_files_of_a_backup_directory_are_not_overwritten() {
     assert_eq!(verified(&path)["messages"], 3);
 }
 
-/// A restored stream keeps its timestamps. After a rollback, it also reuses the ID and the offsets of the stream in the previous backup.
+/// A restored stream keeps its timestamps. After a rollback, it also reuses the offsets of the stream in the previous backup.
 #[test]
 fn a_backup_after_a_rollback_and_a_restore_reuses_no_other_messages() {
     let (source, mut node) = (Node::start(), Node::start());
     let [other, daily, cold] = ["other", "daily", "cold"].map(|name| source.directory().join(name));
+    for node in [&source, &node] {
+        declare(node, "s", table([("x-queue-type", text("stream"))]));
+    }
     node.kill();
     assert!(Command::new("cp").arg("-a").arg(node.data_dir()).arg(&cold).status().expect("cp runs").success());
     node.restart();
     for (node, path, first) in [(&source, &other, 0), (&node, &daily, 10)] {
-        declare(node, "s", table([("x-queue-type", text("stream"))]));
         fill(node, "s", first..first + 1, 0);
         succeeds(backup(node, path, &[]));
     }
