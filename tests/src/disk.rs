@@ -60,6 +60,13 @@ impl SmallDisk {
         fs::remove_file(self.ballast()).expect("the disk was filled");
     }
 
+    /// Limits the disk to the inodes that are in use, so that no file can be created.
+    pub fn exhaust_inodes(&self) {
+        let stat = rustix::fs::statvfs(self.path()).expect("the disk is mounted");
+        let options = format!("remount,nr_inodes={}", stat.f_files - stat.f_ffree);
+        assert!(Command::new("mount").args(["-o", &options]).arg(self.path()).status().is_ok_and(|it| it.success()));
+    }
+
     fn ballast(&self) -> PathBuf {
         self.0.path().join("ballast")
     }

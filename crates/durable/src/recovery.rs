@@ -94,7 +94,7 @@ pub fn replay_own(
 /// their messages as if it were there, so they cannot be applied one by one when they are committed. `runs` are those of nodes, with their last batches.
 /// If the log begins behind `applied`, the state in between is lost: what lies in segments takes its place.
 ///
-/// Answers the last entry, and how many messages of which queue are lost. `None`: the log is whole, and nothing was changed.
+/// Answers the last entry, and how many messages of which queue are lost. `None`: the log is intact, `is_forced` is not set, and nothing was changed.
 ///
 /// # Errors
 /// A log that cannot be read.
@@ -104,13 +104,14 @@ pub fn replay_replica(
     applied: u64,
     shard: &mut Shard,
     runs: &mut Runs,
+    is_forced: bool,
 ) -> Result<Option<(u64, Lost)>, StorageError> {
     let (log, group) = (store.log(), shard_group(durable_shard));
-    let Some(status) = log.status(group) else { return Ok(None) };
-    let (compacted, last) = (status.compacted.0, status.last);
+    // The snapshot can refer to messages in a log that is lost completely.
+    let (compacted, last) = log.status(group).map_or((Index(0), Index(applied)), |it| (it.compacted.0, it.last));
     let has_state = applied >= compacted.0 || compacted <= FIRST_INDEX;
     let applied = Index(applied).max(compacted);
-    let mut is_whole = has_state;
+    let mut is_whole = has_state && !is_forced;
     for_each_entry(log, group, applied, last, |stored| {
         is_whole &= stored.lost.is_none();
         Ok::<(), StorageError>(())
@@ -216,7 +217,11 @@ fn restore(
 /// Queues with all that is left of them: in segments, and in files of the log that are kept for their messages. Nothing says which of these were settled, so
 /// they come back. One that is in both places comes twice: the log has no numbers by which it could be told from an equal message.
 /// `None`: the queues of a replica, which are those that something is left of.
-fn salvage(store: &Store, group: GroupId, queues: Option<Vec<(QueueId, Settings)>>) -> Result<Shard, StorageError> {
+pub(crate) fn salvage(
+    store: &Store,
+    group: GroupId,
+    queues: Option<Vec<(QueueId, Settings)>>,
+) -> Result<Shard, StorageError> {
     let mut found: FxHashMap<QueueKey, Vec<Chunk>> = FxHashMap::default();
     for segment in store.segments().of_group(group) {
         for run in store.segments().index(segment)?.runs {

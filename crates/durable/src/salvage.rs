@@ -157,13 +157,18 @@ pub fn orphans(
     saved_queues: SavedQueues,
     is_lost: &dyn Fn(QueueId) -> bool,
 ) -> Result<Vec<Orphan>, StorageError> {
-    let mut found = BTreeMap::new();
+    let (mut found, mut without_snapshot) = (BTreeMap::new(), None);
     for durable_shard in ShardId::all(durable_shards) {
         let orphan = |id| Orphan { id, shard: durable_shard, name: None };
         let (applied, queues) = saved_queues(store, durable_shard)?;
         found.extend(queues.into_iter().filter(|&id| is_lost(id)).map(|id| (id, orphan(id))));
         let (log, group) = (store.log(), shard_group(durable_shard));
         let Some(status) = log.status(group) else { continue };
+        if status.compacted.0 > Index(applied).max(cluster::FIRST_INDEX) {
+            without_snapshot = Some(durable_shard);
+            let salvaged = crate::recovery::salvage(store, group, None)?;
+            found.extend(salvaged.queues().filter(|&(id, _)| is_lost(id)).map(|(id, _)| (id, orphan(id))));
+        }
         // What is in the state already can still say what a queue is called.
         for_each_entry(log, group, status.compacted.0, status.last, |stored| {
             let is_news = stored.index > Index(applied);
@@ -188,6 +193,12 @@ pub fn orphans(
             }
             Ok::<(), StorageError>(())
         })?;
+    }
+    if let Some(shard) = without_snapshot {
+        // No log or snapshot names these streams any more, so any rebuilt shard can take them.
+        for id in store.streams().unrestored().into_iter().map(QueueId).filter(|&id| is_lost(id)) {
+            found.entry(id).or_insert(Orphan { id, shard, name: None });
+        }
     }
     Ok(found.into_values().collect())
 }

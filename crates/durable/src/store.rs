@@ -70,6 +70,7 @@ pub struct Store {
     dir: PathBuf,
     threads: Mutex<Option<LogThreads>>,
     accept_damage: bool,
+    has_lost_log_entries: bool,
     /// Whether the node had peers when it was opened.
     is_replicated: bool,
     listener: Arc<Listener>,
@@ -155,6 +156,7 @@ impl Store {
             dir,
             threads,
             accept_damage,
+            has_lost_log_entries: accept_damage && (recovered.frames == 0 || !recovered.damage.is_empty()),
             is_replicated,
             listener,
             identity,
@@ -229,6 +231,11 @@ impl Store {
         self.accept_damage
     }
 
+    /// Whether this start has accepted a corrupt or missing log.
+    pub fn has_lost_log_entries(&self) -> bool {
+        self.has_lost_log_entries
+    }
+
     /// The data directory.
     pub fn dir(&self) -> &Path {
         &self.dir
@@ -270,7 +277,15 @@ fn claim(fs: &dyn FileSystem, dir: &Path, accept_damage: bool) -> Result<(Box<dy
         retire(dir).map_err(io("empty", dir))?;
     }
     rejoin::complete(dir)?;
-    let stored = match Identity::load(fs, dir) {
+    let loaded = match Identity::load(fs, dir) {
+        // Under a new identity, the data would count as another node's.
+        Ok(None) if holds_data(fs, dir)? => {
+            let lost = "the node identity file is missing, but the directory contains data";
+            Err(StorageError::damaged(dir.join("identity"), 0, lost))
+        }
+        loaded => loaded,
+    };
+    let stored = match loaded {
         Err(error @ StorageError::Damaged(_)) if accept_damage => {
             let identity = Identity::of_log(fs, &dir.join("log")).ok_or_else(|| error.clone())?;
             identity.store(fs, dir)?;
@@ -281,11 +296,6 @@ fn claim(fs: &dyn FileSystem, dir: &Path, accept_damage: bool) -> Result<(Box<dy
     };
     let identity = match stored {
         Some(identity) => identity,
-        // With a new identity what is there would be another node's.
-        None if holds_data(fs, dir)? => {
-            let lost = "the node identity file is missing, but the directory contains data";
-            return Err(StorageError::damaged(dir.join("identity"), 0, lost));
-        }
         None => {
             sync_parent(fs, dir);
             Identity::create(fs, dir)?

@@ -211,8 +211,12 @@ pub fn record_for(directory: &Directory, orphan: &Orphan) -> Change {
         "queue definition is lost; recreated the queue without its arguments and bindings"
     );
     let (id, shard, mut arguments) = (orphan.id, orphan.shard, FieldTable::default());
-    // The TTL of a message can be a delay, after which the lost definition would have routed the message.
-    arguments.insert(topology::IGNORE_TTL.into(), AMQPValue::Boolean(true));
+    if id.is_stream() {
+        arguments.insert("x-queue-type".into(), AMQPValue::LongString("stream".into()));
+    } else {
+        // The TTL of a message can be a delay, after which the lost definition would have routed the message.
+        arguments.insert(topology::IGNORE_TTL.into(), AMQPValue::Boolean(true));
+    }
     let declare = DeclareQueue { id, shard, name: name.into(), auto_delete: false, arguments };
     Change { vhost: vhost.into(), op: Op::DeclareQueue(declare) }
 }

@@ -23,7 +23,11 @@ use crate::settings::Settings;
 /// # Errors
 /// It is one of another cluster; the disk; or what would have kept a lone node from starting.
 pub(crate) fn prepare(settings: &Settings, wanted: &ClusterSettings, store: &Store) -> Result<(), StartError> {
+    if settings.accept_damage {
+        stored_formation::quarantine_if_corrupt(store.snapshots())?;
+    }
     let formation = StoredFormation::load(wanted, store.node_id(), store.snapshots().clone())?;
+    formation.restore_if_lost(store.log()).map_err(StartError::of_replica)?;
     let has_entries = store.log().status(METADATA).is_some_and(|status| status.last > Index(0));
     // The consensus core says with its first entry who the members are.
     let is_lone_data =

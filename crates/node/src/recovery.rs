@@ -83,7 +83,10 @@ pub fn inspect(settings: &Settings) -> Result<LocalCopy, StartError> {
     let is_member = |member: &Member| groups.iter().any(|group| group.configuration.contains(member.id));
     let mut members: Vec<Member> = members.filter(is_member).collect();
     members.sort_by(|one, other| one.name.cmp(&other.name));
-    let cluster = stored_formation(settings, store.snapshots().clone())?.cluster_id();
+    let formation = stored_formation(settings, store.snapshots().clone())?;
+    // Without the cluster's ID, no running node would be recognized as a member.
+    formation.restore_if_lost(log)?;
+    let cluster = formation.cluster_id();
     Ok(LocalCopy { cluster, me: MemberId::of(store.node_id()), members, groups })
 }
 
@@ -135,6 +138,7 @@ pub fn begin(settings: &Settings) -> Result<(), StartError> {
         durable::mark_leaving(dir, false).map_err(StorageError::io("write to", dir))?;
     }
     durable::forget_dismissal(dir).map_err(StorageError::io("write to", dir))?;
+    replication::stored_formation::quarantine_if_corrupt(&snapshots)?;
     let mut random = [0; 16];
     getrandom::fill(&mut random).map_err(|error| StartError::Links(error.to_string()))?;
     Ok(stored_formation(settings, snapshots)?.begin_recovery(storage::identity::uuid(random))?)

@@ -186,9 +186,12 @@ impl Node {
             Arc::clone(&self.exchange_states),
             state,
         );
-        if accept_damage {
+        let declared_streams = if accept_damage {
             metadata.pass_over_damage()?;
-        }
+            metadata.declared_streams()?
+        } else {
+            Vec::new()
+        };
         self.directory.set_metadata_applied(metadata.applied().0);
         let mut lost = Vec::new();
         let start = |group, applied| cluster::GroupStart {
@@ -199,7 +202,12 @@ impl Node {
             force_sole_voter: false,
         };
         let mut groups = vec![start(durable::METADATA, metadata.applied())];
-        let replicas = shards::replica_snapshot::restore_all(&self.store, settings.durable_shards, self.peers().me())?;
+        let replicas = shards::replica_snapshot::restore_all(
+            &self.store,
+            settings.durable_shards,
+            self.peers().me(),
+            &declared_streams,
+        )?;
         // Before replicas run, which write files of the same names.
         let streams = self.store.streams();
         match accept_damage {

@@ -13,7 +13,7 @@ use cluster::MemberId;
 pub use durable::Runs;
 use durable::snapshot::SavedQueue;
 use durable::{Lost, Store, account, follower_settings, shard_group, snapshot};
-use queue::{QueueId, Settings, Shard};
+use queue::{Machine, QueueId, Settings, Shard};
 use replication::StartError;
 use storage::{FileSystem, StorageError};
 use stream::State;
@@ -144,10 +144,16 @@ pub fn checkpoint_streams(fs: &dyn FileSystem, from: &Path, to: &Path, shard_id:
 }
 
 /// Recovers all replicas of a node, in parallel. Returns `None` for a closed replica, and completes its deletion.
+/// If corruption is accepted, `declared_streams` names the streams that a shard must keep even if it has lost its record of them.
 ///
 /// # Errors
 /// As `restore`, and data on more shards.
-pub fn restore_all(store: &Store, durable_shards: u32, me: MemberId) -> Result<Vec<Option<Restored>>, StartError> {
+pub fn restore_all(
+    store: &Store,
+    durable_shards: u32,
+    me: MemberId,
+    declared_streams: &[(ShardId, QueueId)],
+) -> Result<Vec<Option<Restored>>, StartError> {
     if store.log().status(shard_group(ShardId(durable_shards))).is_some() {
         let text = format!(
             "the data directory has more than the {durable_shards} durable shards that the node is configured \
@@ -165,7 +171,9 @@ pub fn restore_all(store: &Store, durable_shards: u32, me: MemberId) -> Result<V
                 }
                 let members = cluster::stored_members(store.log(), shard_group(shard_id))?;
                 let is_sole_replica = members.is_some_and(|members| members.members() == [me]);
-                Ok(Some(restore(store, shard_id, is_sole_replica)?))
+                let own = declared_streams.iter().filter(|(shard, _)| *shard == shard_id);
+                let own: Vec<QueueId> = own.map(|(_, stream)| *stream).collect();
+                Ok(Some(restore(store, shard_id, is_sole_replica, &own)?))
             })
         };
         let shards: Vec<_> = ShardId::all(durable_shards).map(restore).collect();
@@ -178,7 +186,12 @@ pub fn restore_all(store: &Store, durable_shards: u32, me: MemberId) -> Result<V
 ///
 /// # Errors
 /// A damaged snapshot, or messages that are gone: the replica has to come from the others, if there are any.
-fn restore(store: &Store, shard_id: ShardId, is_sole_replica: bool) -> Result<Restored, StorageError> {
+fn restore(
+    store: &Store,
+    shard_id: ShardId,
+    is_sole_replica: bool,
+    declared_streams: &[QueueId],
+) -> Result<Restored, StorageError> {
     let group = shard_group(shard_id);
     let compacted = store.log().status(group).map_or(0, |status| status.compacted.0.0);
     let mut restored = read_or_accept(store, &path(store.dir(), shard_id), shard_id)?;
@@ -195,19 +208,26 @@ fn restore(store: &Store, shard_id: ShardId, is_sole_replica: bool) -> Result<Re
             restored = incoming;
         }
     }
+    // This check precedes all changes to stream files, which would be deleted or truncated to outdated positions.
+    let is_snapshot_lost = restored.applied < compacted && compacted > cluster::FIRST_INDEX.0;
+    if is_snapshot_lost && !store.accepts_damage() {
+        let what = format!("the snapshot of shard {shard_id} up to entry {compacted} is missing");
+        return Err(StorageError::damaged(path(store.dir(), shard_id), 0, what));
+    }
+    // The files of a stream can have the only intact copy of its messages.
+    let kept_streams = if is_snapshot_lost || store.has_lost_log_entries() { declared_streams } else { &[] };
+    for stream in kept_streams {
+        let stored = restored.streams.extract_if(.., |(id, _)| id == stream).next().map(|(_, state)| state);
+        let kept = store.streams().keep_found(stream.0, stored.filter(|_| !is_snapshot_lost));
+        kept.map_err(StorageError::io("read", store.dir()))?;
+    }
     let is_replicated = !is_sole_replica && !store.accepts_damage();
     restored.staged = restore_streams(store, shard_id, &restored.streams, is_replicated)
         .map_err(|error| error.downcast().unwrap_or_else(StorageError::io("read", store.dir())))?;
     if store.accepts_damage() {
-        if restored.applied >= compacted || compacted <= cluster::FIRST_INDEX.0 {
-            appends::forget_young(store, shard_id, restored.applied)?;
-        }
-        restored = skip_corruption(store, shard_id, restored)?;
+        appends::forget_young(store, shard_id, restored.applied)?;
+        restored = skip_corruption(store, shard_id, restored, kept_streams)?;
     } else if is_sole_replica {
-        if restored.applied < compacted && compacted > cluster::FIRST_INDEX.0 {
-            let what = format!("the snapshot of shard {shard_id} up to entry {compacted} is missing");
-            return Err(StorageError::damaged(path(store.dir(), shard_id), 0, what));
-        }
         appends::forget_young(store, shard_id, restored.applied)?;
         let Restored { shard, runs, applied, streams, .. } = &mut restored;
         let stored = std::mem::replace(applied, durable::replay_own(store, shard_id, *applied, shard, runs)?);
@@ -248,13 +268,25 @@ fn restore_streams(
 }
 
 /// Replays a corrupt log without the lost entries. Stores a snapshot, so that this part of the log is never applied again.
-fn skip_corruption(store: &Store, shard_id: ShardId, restored: Restored) -> Result<Restored, StorageError> {
+fn skip_corruption(
+    store: &Store,
+    shard_id: ShardId,
+    restored: Restored,
+    kept_streams: &[QueueId],
+) -> Result<Restored, StorageError> {
     let Restored { mut shard, mut runs, streams, applied, .. } = restored;
-    let replayed = durable::replay_replica(store, shard_id, applied, &mut shard, &mut runs)?;
+    let replayed = durable::replay_replica(store, shard_id, applied, &mut shard, &mut runs, !kept_streams.is_empty())?;
     let Some((last, lost)) = replayed else {
         return Ok(Restored { shard, runs, streams, applied, ..Restored::default() });
     };
+    // The next start deletes the files of a stream that the new snapshot lacks.
+    for &stream in kept_streams {
+        if shard.queue(stream).is_none() {
+            shard.restore(stream, Machine::new(stream, follower_settings()));
+        }
+    }
     appends::replay(store, shard_id, &shard, applied, last)?;
+    kept_streams.iter().for_each(|stream| store.streams().of(stream.0).end_replay());
     let ids = streams_of(&shard);
     store.streams().sync(ids.iter().map(|stream| stream.0))?;
     let states = states_of(store.streams(), &ids).ok_or_else(|| StorageError::Full { dir: store.dir().to_owned() })?;
@@ -300,7 +332,7 @@ fn read(store: &Store, path: &Path, shard_id: ShardId) -> Result<Restored, Stora
 
 #[cfg(test)]
 mod tests {
-    use queue::{Machine, PublishId, PublishIdentity};
+    use queue::{PublishId, PublishIdentity};
 
     use super::*;
 

@@ -75,7 +75,7 @@ impl StreamCopy {
                 let Some((header, bytes)) = scanner.chunk(position)?.filter(|(header, _)| header.next_offset() > next)
                 else {
                     request_repair(next);
-                    let place = segment::place_after(files, segment, next).filter(|place| place.position > position);
+                    let place = segment::place_after(files, segment, &file, position, next)?;
                     let Some(place) = place else { break };
                     (position, next) = (place.position, place.first_offset);
                     continue;

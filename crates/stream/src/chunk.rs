@@ -35,7 +35,8 @@ const FULL_BYTES: usize = 1024 * 1024;
 /// A piece of at least this size is written from where it lies, not copied.
 const COPY_BELOW_BYTES: usize = 4096;
 
-const MAGIC: u8 = 0x50;
+/// The first byte of a header.
+pub(crate) const MAGIC: u8 = 0x50;
 const OF_MESSAGES: u8 = 0;
 const EPOCH: u64 = 1;
 const SEAL_AT: usize = 45;

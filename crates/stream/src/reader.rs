@@ -11,10 +11,10 @@ use storage::{File, TolerantReader};
 
 use crate::chunk::{HEADER_BYTES, Header};
 use crate::error::ReadError;
+use crate::files::Files;
 use crate::filter::FilterSpec;
 use crate::segment::{self, FIRST_CHUNK, MAX_HEAD_BYTES, Segment, Stopped};
 use crate::stream::{Stream, View};
-use crate::{files::Files, index};
 
 /// Read at once, at least: a header, and all of a small chunk.
 const LEAST_AHEAD: usize = 4 * 1024;
@@ -215,10 +215,17 @@ fn find_time(files: &Files, segments: &[Segment], ms: i64) -> io::Result<Option<
     };
     let from = segment::look_from(files, segment, |place| place.timestamp_ms < ms);
     let mut found = None;
-    let stopped = segment::walk(&file, from, segment.bytes, |_, header| {
-        found = (header.timestamp_ms >= ms).then_some(header.first_offset);
-        if found.is_some() { std::ops::ControlFlow::Break(()) } else { std::ops::ControlFlow::Continue(()) }
-    })?;
+    let stopped = segment::walk_past_corruption(
+        files,
+        segment,
+        &file,
+        from,
+        |_| file.bad_block().is_none(),
+        |_, header| {
+            found = (header.timestamp_ms >= ms).then_some(header.first_offset);
+            if found.is_some() { std::ops::ControlFlow::Break(()) } else { std::ops::ControlFlow::Continue(()) }
+        },
+    )?;
     fail_at_bad_block(&file, stopped)?;
     Ok(found.or(later))
 }
@@ -393,7 +400,7 @@ impl Reader {
         let Some((header, filter)) = found else {
             if !self.await_repair() {
                 self.fail_if_unreadable()?;
-                self.pass_over_damage("stream chunk header is corrupt");
+                self.skip_corrupt_header()?;
             }
             return Ok(None);
         };
@@ -459,17 +466,16 @@ impl Reader {
         true
     }
 
-    /// Where chunks begin is not known any more: goes on where the index has the next one, or with the next segment.
-    fn pass_over_damage(&mut self, what: &str) {
-        let files = &self.stream.files;
-        let place = self.place.as_mut().expect("the reader has a position");
-        let (position, end) = (place.position, place.segment.bytes);
-        let path = files.segment(place.segment.name);
-        let known = files.fs.open(&files.index(place.segment.name)).and_then(|index| index::read(&*index, end));
-        let next = known.unwrap_or_default().into_iter().find(|next| next.position > position);
-        place.position = next.map_or(end, |next| next.position);
-        let (stream, bytes) = (self.stream.id, place.position - position);
-        tracing::error!(stream, path = %path.display(), position, bytes, "{what}; consumers on this node skip the unreadable data");
+    /// Continues with the next chunk that can be located, or with the next segment.
+    fn skip_corrupt_header(&mut self) -> io::Result<()> {
+        let Place { segment, file, position, .. } = self.place.as_mut().expect("the reader has a position");
+        let (files, from) = (&self.stream.files, *position);
+        let next = segment::place_after(files, segment, file, from, self.next_offset)?;
+        *position = next.map_or(segment.bytes, |next| next.position);
+        let (stream, path, bytes) = (self.stream.id, files.segment(segment.name), *position - from);
+        self.fail_if_unreadable()?;
+        tracing::error!(stream, path = %path.display(), position = from, bytes, "stream chunk header is corrupt; consumers on this node skip the unreadable data");
+        Ok(())
     }
 
     /// Ready when there is more to read, or the stream was deleted.

@@ -194,7 +194,9 @@ impl Stream {
         let position = segment::find_offset(&self.files, segment, &file, offset).ok()?.position;
         match Scanner::new(&file, segment.bytes).chunk(position).ok()? {
             Some((header, _)) => Some(header.next_offset()).filter(|next| *next > offset),
-            None => segment::place_after(&self.files, segment, offset).map(|place| place.first_offset),
+            None => segment::place_after(&self.files, segment, &file, position, offset)
+                .ok()?
+                .map(|place| place.first_offset),
         }
     }
 

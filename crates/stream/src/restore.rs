@@ -2,6 +2,7 @@
 
 use std::io;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Waker;
 
@@ -10,6 +11,7 @@ use storage::TolerantReader;
 use crate::bad_blocks::Replacement;
 use crate::files::Name;
 use crate::index::{self, PLACE_BYTES};
+use crate::reader::OffsetSpec;
 use crate::segment::{self, FIRST_CHUNK, LastChunk, Segment};
 use crate::staging::Staged;
 use crate::stream::{Stream, Writer};
@@ -17,12 +19,36 @@ use crate::streams::Found;
 use crate::tracking::State;
 
 /// As the next offset of a stream whose state is lost: it has all that its files have.
-pub(crate) const ALL: u64 = u64::MAX;
+const ALL: u64 = u64::MAX;
 
 impl Stream {
     /// Brings a stream to this state, which nobody appends to meanwhile. `found`: the files that there are for it, with their sizes, in order.
     pub(crate) fn restore(&self, found: &[(Name, u64)], state: State) -> io::Result<()> {
         self.restore_before(found, state, Tail::Truncate)
+    }
+
+    /// See [`Streams::keep_found`](crate::Streams::keep_found).
+    pub(crate) fn restore_all_chunks(self: &Arc<Self>, found: &[(Name, u64)], stored: State) -> io::Result<()> {
+        self.restore(found, State { next_offset: ALL, ..stored.clone() })?;
+        let end = self.status().next_offset;
+        if end == ALL || end <= stored.next_offset {
+            return self.restore(found, stored);
+        }
+        let mut reader = self.reader(OffsetSpec::Offset(stored.next_offset), None)?;
+        let (mut offset, mut last) = (reader.next_offset(), None);
+        while let Ok(Some(chunk)) = reader.next_chunk()
+            && chunk.header().first_offset == offset
+        {
+            (offset, last) = (chunk.header().next_offset(), Some(*chunk.header()));
+        }
+        // If the files have a gap, the whole replay is appended. That duplicates messages, but loses none.
+        self.writer.lock().skips_through = last.filter(|_| offset == end);
+        Ok(())
+    }
+
+    /// Ends the replay that follows [`Streams::keep_found`](crate::Streams::keep_found).
+    pub fn end_replay(&self) {
+        self.writer.lock().skips_through = None;
     }
 
     /// Like [`Self::restore`], but the chunks from the end of `state` up to `staged_end` remain staged.
@@ -129,7 +155,8 @@ impl Stream {
         loop {
             let from = places.last().map_or(FIRST_CHUNK, |place| place.position);
             (cut.next_offset, cut.last_chunk) = (last.first_offset(), None);
-            let stopped = segment::walk(&reader, from, last.bytes, |position, header| {
+            let is_kept = |place: &index::Place| place.first_offset < next_offset;
+            let stopped = segment::walk_past_corruption(files, last, &reader, from, is_kept, |position, header| {
                 if header.next_offset() > next_offset {
                     return ControlFlow::Break(());
                 }

@@ -123,7 +123,8 @@ impl Scrub {
                     Some((position + header.chunk_bytes(), header.next_offset()))
                 }
                 None if position >= file.file().size()? => None,
-                None => segment::place_after(&files, segment, offset).map(|place| (place.position, place.first_offset)),
+                None => segment::place_after(&files, segment, &file, position, offset)?
+                    .map(|place| (place.position, place.first_offset)),
             };
             let Some(next) = next.filter(|(next, _)| *next > position) else { return Ok(position - start) };
             (position, offset) = next;

@@ -1,11 +1,11 @@
 //! A segment: a file with chunks, one behind the other.
 
 use std::io;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 
 use storage::{File, TolerantReader};
 
-use crate::chunk::{HEADER_BYTES, Header};
+use crate::chunk::{self, HEADER_BYTES, Header};
 use crate::files::{Files, Name};
 use crate::index::{self, Place};
 use crate::repair::MAX_PENDING_REPAIRS;
@@ -130,10 +130,70 @@ pub(crate) fn last_place(files: &Files, segment: &Segment, before: impl Fn(&Plac
     places.partition_point(before).checked_sub(1).map(|last| places[last])
 }
 
-/// The first entry of the index for a chunk after `offset`.
-pub(crate) fn place_after(files: &Files, segment: &Segment, offset: u64) -> Option<Place> {
+/// Searches `positions` for the first chunk within `offsets`. The range must end at a chunk boundary.
+///
+/// A message body can contain bytes that look like a chunk. A header therefore counts only if the next header continues its offsets,
+/// or if its chunk ends the range.
+fn search(file: &TolerantReader, positions: Range<u64>, offsets: Range<u64>) -> io::Result<Option<Place>> {
+    let end = positions.end;
+    let (mut buffer, mut next) = (vec![0; LOOK_BYTES + MAX_HEAD_BYTES], [0; MAX_HEAD_BYTES]);
+    for start in positions.step_by(LOOK_BYTES) {
+        let filled @ 1.. = file.read_at(&mut buffer, start)? else { break };
+        let candidates = (0..filled.min(LOOK_BYTES)).zip(start..end);
+        for (at, position) in candidates.filter(|(at, _)| buffer[*at] == chunk::MAGIC) {
+            let Some((header, _)) = Header::from_disk(&buffer[at..filled]) else { continue };
+            let chunk_end = position + header.chunk_bytes();
+            if header.first_offset < offsets.start || header.next_offset() > offsets.end || chunk_end > end {
+                continue;
+            }
+            let read = file.read_at(&mut next, chunk_end)?;
+            let next_offset = Header::from_disk(&next[..read]).map(|(next, _)| next.first_offset);
+            if chunk_end == end || next_offset == Some(header.next_offset()) {
+                let Header { first_offset, timestamp_ms, .. } = header;
+                return Ok(Some(Place { first_offset, timestamp_ms, position }));
+            }
+        }
+    }
+    Ok(None)
+}
+
+/// The first chunk after the corrupt header at `position` that starts after `offset`. The index, if it is readable, limits the search.
+pub(crate) fn place_after(
+    files: &Files,
+    segment: &Segment,
+    file: &TolerantReader,
+    position: u64,
+    offset: u64,
+) -> io::Result<Option<Place>> {
     let places = files.fs.open(&files.index(segment.name)).and_then(|index| index::read(&*index, segment.bytes));
-    places.ok()?.into_iter().find(|place| place.first_offset > offset)
+    let indexed = places.unwrap_or_default().into_iter().find(|it| it.position > position && it.first_offset > offset);
+    let (end, end_offset) = indexed.map_or((segment.bytes, u64::MAX), |place| (place.position, place.first_offset));
+    Ok(search(file, position + 1..end, offset.saturating_add(1)..end_offset)?.or(indexed))
+}
+
+/// Like [`walk`], but continues after a corrupt header if `may_resume` accepts the next chunk.
+pub(crate) fn walk_past_corruption(
+    files: &Files,
+    segment: &Segment,
+    file: &TolerantReader,
+    mut from: u64,
+    may_resume: impl Fn(&Place) -> bool,
+    mut visit: impl FnMut(u64, &Header) -> ControlFlow<()>,
+) -> io::Result<Stopped> {
+    let mut offset = segment.first_offset();
+    loop {
+        let stopped = walk(file, from, segment.bytes, |position, header| {
+            offset = header.next_offset();
+            visit(position, header)
+        })?;
+        if !stopped.is_damaged {
+            return Ok(stopped);
+        }
+        match place_after(files, segment, file, stopped.position, offset)?.filter(&may_resume) {
+            Some(next) => from = next.position,
+            None => return Ok(stopped),
+        }
+    }
 }
 
 /// The position from which to search for the first chunk that is not `before`.
@@ -143,8 +203,9 @@ pub(crate) fn look_from(files: &Files, segment: &Segment, before: impl Fn(&Place
 
 /// The chunk with this offset, or the end of the segment.
 pub(crate) fn find_offset(files: &Files, segment: &Segment, file: &TolerantReader, offset: u64) -> io::Result<Stopped> {
-    let from = look_from(files, segment, |place| place.first_offset <= offset);
-    walk(file, from, segment.bytes, |_, header| match header.next_offset() > offset {
+    let is_before = |place: &Place| place.first_offset <= offset;
+    let from = look_from(files, segment, is_before);
+    walk_past_corruption(files, segment, file, from, is_before, |_, header| match header.next_offset() > offset {
         true => ControlFlow::Break(()),
         false => ControlFlow::Continue(()),
     })

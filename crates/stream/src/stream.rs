@@ -9,7 +9,7 @@ use std::task::Waker;
 use parking_lot::Mutex;
 use storage::File;
 
-use crate::chunk::ChunkBuilder;
+use crate::chunk::{ChunkBuilder, Header};
 use crate::files::{Files, Name};
 use crate::index::{EVERY_BYTES, Place};
 use crate::record::Record;
@@ -95,6 +95,8 @@ pub(crate) struct Writer {
     /// The offsets at which the previous run began segments, ascending. The log is replayed before the stream's settings are known, and
     /// must produce the same segments.
     pub(crate) replayed_starts: Vec<u64>,
+    /// The last chunk in the files, until the replay of a log with lost entries has passed it. Such a replay cannot compute offsets.
+    pub(crate) skips_through: Option<Header>,
 }
 
 pub(crate) struct Active {
@@ -288,6 +290,14 @@ impl Stream {
     /// Writes a chunk behind the last one: readers have it when this returns. After an error nothing was appended, and the same may be tried again.
     pub(crate) fn write(&self, writer: &mut Writer, unwritten: &Unwritten) -> io::Result<()> {
         let Unwritten { ref chunk, timestamp_ms, settings } = *unwritten;
+        if let Some(last) = writer.skips_through.take()
+            && timestamp_ms <= last.timestamp_ms
+            && chunk.restored.is_none()
+        {
+            let is_last = timestamp_ms == last.timestamp_ms && chunk.header(0, timestamp_ms, &[]).crc32 == last.crc32;
+            writer.skips_through = (!is_last).then_some(last);
+            return Ok(());
+        }
         let (next_offset, generation, last) = {
             let view = self.view.lock();
             if view.is_deleted {

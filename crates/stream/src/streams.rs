@@ -13,7 +13,6 @@ use storage::{FileSystem, StorageError};
 use crate::bad_blocks::REPLACEMENT_SUFFIX;
 use crate::files::{Files, Name, index_of, segment_of};
 use crate::repair::Repairs;
-use crate::restore::ALL;
 use crate::stream::Stream;
 use crate::tracking::State;
 
@@ -155,17 +154,33 @@ impl Streams {
         segments.iter().for_each(|(name, _)| files.remove(*name));
     }
 
-    /// How far the others were is lost: they have all that is in their files.
+    /// The streams that have files from an earlier run, and have not been restored.
+    #[must_use]
+    pub fn unrestored(&self) -> Vec<u64> {
+        self.found.lock().keys().copied().collect()
+    }
+
+    /// Restores a stream with all chunks of its files, because the log or the `stored` state cannot reproduce them. Until
+    /// [`Stream::end_replay`], appends skip the chunks that the files already have. It has no effect on a restored stream.
     ///
     /// # Errors
-    /// The disk.
+    /// A segment cannot be read or truncated.
+    pub fn keep_found(&self, stream: u64, stored: Option<State>) -> io::Result<()> {
+        let Some(segments) = self.found.lock().remove(&stream) else { return Ok(()) };
+        let generation = segments.iter().map(|(name, _)| name.generation).max().unwrap_or(0);
+        self.of(stream).restore_all_chunks(&segments, stored.unwrap_or(State { generation, ..State::default() }))
+    }
+
+    /// Keeps the files of all streams that have not been restored.
+    ///
+    /// # Errors
+    /// A segment cannot be read or truncated.
     pub fn keep_others(&self) -> io::Result<()> {
-        let found = std::mem::take(&mut *self.found.lock());
-        found.into_iter().try_for_each(|(stream, segments)| {
-            let generation = segments.iter().map(|(name, _)| name.generation).max().unwrap_or(0);
-            let state = State { next_offset: ALL, generation, ..State::default() };
-            self.of(stream).restore(&segments, state)
-        })
+        for stream in self.unrestored() {
+            self.keep_found(stream, None)?;
+            self.of(stream).end_replay();
+        }
+        Ok(())
     }
 
     /// Deletes a stream: its files go, and readers hear of it.

@@ -222,11 +222,36 @@ fn a_damaged_chunk_is_passed_over_and_nothing_else() {
     let expected: Vec<u64> = (0..20_000).filter(|offset| !(500..600).contains(offset)).collect();
     assert_eq!(read, expected, "one chunk");
 
-    // Of a damaged header nobody knows where the next one is, but the index does.
     let header = contents[..place].windows(2).rposition(|bytes| bytes == [0x50, 0]).expect("it is there");
     assert!(fs.damage(&path, header as u64 + 39, 1));
-    let read = from(&restart(), OffsetSpec::First);
-    assert!(read.starts_with(&(0..500).collect::<Vec<_>>()) && read.ends_with(&(10_000..20_000).collect::<Vec<_>>()));
+    assert!(from(&restart(), OffsetSpec::First) == expected, "a corrupt header");
+
+    fs.remove(&path.with_extension("index")).expect("the index exists");
+    let stream = restart();
+    assert!(from(&stream, OffsetSpec::First) == expected, "a corrupt header without an index");
+    append(&stream, 1, 6);
+    assert!(from(&stream, OffsetSpec::Offset(700)).into_iter().eq(700..=20_000));
+    assert_eq!(from(&stream, OffsetSpec::Timestamp(6)), [20_000]);
+}
+
+#[test]
+fn a_replay_with_lost_entries_adds_only_the_chunks_that_the_files_lack() {
+    // The files have the chunks 0 to 3. The last of them can be the lost entry.
+    for (lost, times) in [(1, [5; 6]), (3, [5, 5, 6, 6, 7, 7])] {
+        let append = |stream: &Stream, offset: u64| {
+            let mut chunk = ChunkBuilder::default();
+            chunk.message(&[&text(offset)], b"");
+            stream.append(chunk, times[offset as usize]).expect("there is space");
+        };
+        let fs = SimFs::new(1);
+        let stream = open(&fs).of(7);
+        (0..4).for_each(|offset| append(&stream, offset));
+        fs.kill_process();
+        let streams = open(&fs);
+        streams.keep_found(7, None).expect("the disk works");
+        (0..6).filter(|offset| *offset != lost).for_each(|offset| append(&streams.of(7), offset));
+        assert_eq!(from(&streams.of(7), OffsetSpec::First), [0, 1, 2, 3, 4, 5]);
+    }
 }
 
 #[test]

@@ -11,6 +11,8 @@ use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::methods::{ack, consume, publish, qos, queue_declare};
 use warrenmq_tests::{Node, Setup, Starting, Wire, With, eventually};
 
+use crate::catch_up_and_repair as backlog;
+
 /// Small files, so that a few megabytes fill several, and most messages are on disk only.
 const CONFIG: &str = "message_log.file_size = 1MiB\nbody_budget.absolute = 100kB\n";
 const MESSAGES: usize = 3000;
@@ -242,7 +244,7 @@ fn only_node_with(queues: &[&str], messages: usize) -> (Cluster, usize) {
 }
 
 /// It does not start without a word, and does when the damage was accepted, once.
-fn accepting_once(cluster: &Cluster, number: usize) -> Node {
+pub(crate) fn accepting_once(cluster: &Cluster, number: usize) -> Node {
     let setup = cluster.setup(number);
     let refusal = Node::try_start(setup.clone()).err().expect("damage is not accepted without a word");
     assert!(refusal.reason().contains("--accept-damage"), "{}", refusal.reason());
@@ -329,4 +331,29 @@ fn the_only_node_goes_on_without_the_end_of_its_log() {
     c.publish_with(publish("", "q"), BasicProperties::default().with_delivery_mode(2), "new");
     c.all_confirmed(1..=1);
     assert_eq!(c.take_text("q"), Some("new".into()));
+}
+
+#[test]
+fn a_stream_of_the_only_node_survives_the_loss_of_the_log_or_of_all_snapshots() {
+    const COUNT: usize = 150;
+    for loses_log in [true, false] {
+        let mut cluster = Cluster::empty();
+        let a = cluster.start_single_with("a", backlog::CONFIG);
+        let dir = cluster.node(a).data_dir();
+        backlog::declare(cluster.node(a));
+        backlog::fill(cluster.node(a), 0..COUNT - 5);
+        backlog::await_compaction(cluster.node(a));
+        backlog::fill(cluster.node(a), COUNT - 5..COUNT);
+        cluster.stop(a);
+        if loses_log {
+            fs::remove_dir_all(dir.join("log")).expect("the log exists");
+        } else {
+            let snapshots = [dir.join("snapshots"), dir].map(|dir| backlog::files(&dir, ".snapshot")).concat();
+            snapshots.iter().for_each(|file| flip(file, 0..1));
+        }
+        let node = accepting_once(&cluster, a);
+        let vhost = if loses_log { "/" } else { "recovered" };
+        let listed = || node.ctl_ok(&["list_queues", "-s", "-p", vhost, "type", "messages"]);
+        eventually("the stream has each message once", || listed().contains(&format!("stream\t{COUNT}\n")));
+    }
 }

@@ -439,3 +439,47 @@ fn a_start_completes_an_interrupted_force_reset() {
     assert_eq!(node.ctl_ok(&["list_queues", "-s", "name"]), "");
     Wire::open(&Node::start_as(Setup::on(&dir.join("before-reset-1")))).has_ready("orders", 3);
 }
+
+/// The generations of a node's cluster membership record, oldest first.
+fn membership_records(dir: &Path) -> Vec<std::path::PathBuf> {
+    let mut files = backlog::files(&dir.join("snapshots"), ".snapshot");
+    files.retain(|path| path.to_string_lossy().contains("snapshots/cluster."));
+    files
+}
+
+#[test]
+fn a_lost_membership_record_neither_hides_a_majority_nor_prevents_a_recovery() {
+    let mut cluster = Cluster::start();
+    fill(cluster.node(0), "orders", "quorum", 10);
+    cluster.is_whole();
+    cluster.stop(0);
+    let dir = data_dir(&cluster, 0).to_owned();
+    for record in membership_records(&dir).iter().rev() {
+        std::fs::remove_file(record).expect("the record exists");
+        assert_refused(recover(&cluster, &dir, &["--yes"]), "majority");
+    }
+    membership_records(&dir).iter().for_each(|record| std::fs::remove_file(record).expect("the record exists"));
+    assert_refused(recover(&cluster, &dir, &["--yes"]), "nodes are running at");
+    cluster.start_missing();
+    cluster.is_whole();
+    eventually("the node has rejoined", || cluster.node(0).log().contains("repaired corruption in stored data"));
+
+    (0..3).for_each(|number| cluster.kill(number));
+    membership_records(&dir).iter().for_each(|record| std::fs::write(record, "corrupt").expect("it is writable"));
+    assert_recovers(&cluster, &dir);
+    cluster.start_one(0);
+    Wire::open(cluster.node(0)).has_ready("orders", 10);
+}
+
+#[test]
+fn a_survivor_without_shard_snapshots_keeps_its_streams() {
+    let mut cluster = Cluster::start_with(backlog::CONFIG);
+    backlog::declare(cluster.node(0));
+    backlog::fill(cluster.node(0), 0..150);
+    backlog::await_compaction(cluster.node(0));
+    (0..3).for_each(|number| cluster.kill(number));
+    let dir = data_dir(&cluster, 0);
+    backlog::files(dir, ".snapshot").iter().for_each(|file| std::fs::remove_file(file).expect("it exists"));
+    assert_recovers(&cluster, dir);
+    backlog::assert_has_all(&crate::damage_of_clusters::accepting_once(&cluster, 0), "stream", 150);
+}

@@ -313,7 +313,7 @@ fn without_damage_everything_is_there() {
 #[test]
 fn a_corrupt_identity_is_restored_only_with_accept_damage() {
     let template = template();
-    for damage in [Damage::Cut(10), Damage::Zeroed(0, 64), Damage::Flipped(20)] {
+    for damage in [Damage::Cut(10), Damage::Zeroed(0, 64), Damage::Flipped(20), Damage::Removed] {
         let directory = tempfile::tempdir().expect("a temporary directory");
         copy(template, directory.path());
         spoil(&directory.path().join("identity"), damage);

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use amq_protocol::protocol::{AMQPClass, BasicProperties, basic, confirm, connection, tx};
 use amq_protocol::types::{AMQPValue, FieldTable};
+use rustix::process::Signal;
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::disk::SmallDisk;
 use warrenmq_tests::methods::{consume, publish, qos, queue_declare, table, text};
@@ -337,6 +338,19 @@ fn a_stream_waits_for_a_disk_that_is_full_to_the_last_byte_and_keeps_every_offse
         let confirmed = publisher.confirmed().len() as u64;
         assert!(confirmed > 10, "some were in the log only");
         read_stream(&node, confirmed);
+    }
+}
+
+#[test]
+fn a_node_that_starts_without_free_inodes_has_a_control_socket() {
+    let Some(disk) = SmallDisk::mount(DISK_MIB) else { return };
+    let mut node = Node::start_as(setup(&disk, "message_log.file_size = 1MiB\n"));
+    for signal in [Signal::TERM, Signal::KILL] {
+        node.signal(signal);
+        node.wait();
+        disk.exhaust_inodes();
+        node.restart();
+        node.ctl_ok(&["list_queues"]);
     }
 }
 

@@ -12,6 +12,7 @@ use metadata::{Change, LostEntries, Op, PLACE_BITS, declaration_of, index_of, re
 use queue::QueueId;
 use shards::replica_snapshot;
 use storage::{Index, StorageError};
+use topology::ShardId;
 
 use super::items::Items;
 use super::state::encode;
@@ -81,6 +82,30 @@ impl ReplicatedMetadata {
         store.snapshots().store(NAME, &[encode(&shards, &self.state)]).map(drop)
     }
 
+    /// The streams that have files on this node and a declaration in the directory or the unapplied log, with their shards.
+    ///
+    /// # Errors
+    /// The log cannot be read.
+    pub(crate) fn declared_streams(&self) -> Result<Vec<(ShardId, QueueId)>, StorageError> {
+        let (store, mut shards) = (self.shards.store(), BTreeMap::new());
+        for shard in self.shards.table().shard_ids() {
+            let queues = self.shards.directory().queues_at(topology::QueueLocation::Durable(shard));
+            shards.extend(queues.into_iter().map(|(queue, _)| (queue, shard)));
+        }
+        if let Some(status) = store.log().status(METADATA) {
+            for_each_entry(store.log(), METADATA, self.state.applied.max(status.compacted.0), status.last, |stored| {
+                let items = Items::new(&stored.payload).into_iter().filter(|_| stored.tag == PROPOSED_TAG);
+                for (place, (.., change)) in (0..).zip(items.flatten().flatten()) {
+                    let id = QueueId(stored.index.0 << PLACE_BITS | place).of_stream();
+                    shards.extend(change.op.new_queue().map(|(.., shard)| (id, shard)));
+                }
+                Ok::<(), StorageError>(())
+            })?;
+        }
+        let stored = store.streams().unrestored().into_iter().map(QueueId);
+        Ok(stored.filter_map(|stream| Some((*shards.get(&stream)?, stream))).collect())
+    }
+
     /// Makes the declarations of these queues in an intact entry succeed. A shard has data of each, so it succeeded originally. The
     /// creation of its virtual host, or the deletion of its predecessor, may be among the lost changes.
     fn clear_way_for(&mut self, queues: &BTreeSet<QueueId>, index: Index, payload: &[u8]) {
@@ -124,11 +149,11 @@ impl ReplicatedMetadata {
     /// Makes records for the queues that were declared up to an entry, and takes them out.
     fn adopt(&mut self, orphans: &mut BTreeMap<QueueId, Orphan>, up_to: Index) {
         for (id, orphan) in std::mem::take(orphans) {
-            if index_of(id) <= up_to.0 {
+            if index_of(id) > up_to.0 {
+                orphans.insert(id, orphan);
+            } else if self.shards.directory().queue_record(id).is_none() {
                 let change = record_for(self.shards.directory(), &orphan);
                 self.declare(&change, id);
-            } else {
-                orphans.insert(id, orphan);
             }
         }
     }
@@ -140,7 +165,9 @@ impl ReplicatedMetadata {
         for (place, (.., mut change)) in (0..).zip(items.map_while(Result::ok)) {
             let Op::DeclareQueue(declare) = &mut change.op else { continue };
             let id = QueueId(index.0 << PLACE_BITS | place);
-            if let Some(name) = orphans.remove(&id).and_then(|orphan| orphan.name) {
+            // The orphan stays, because corruption can have changed the type, and with it the ID, of the declared queue.
+            let orphan = orphans.get(&id).or_else(|| orphans.get(&id.of_stream()));
+            if let Some(name) = orphan.and_then(|orphan| orphan.name.clone()) {
                 declare.name = name.into();
             }
             self.declare(&change, id);

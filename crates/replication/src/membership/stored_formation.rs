@@ -17,6 +17,7 @@ use storage::{Log, Snapshots, StorageError};
 
 use crate::peers::Peers;
 use crate::settings::ClusterSettings;
+use crate::start_error::StartError;
 use crate::wire::NodeMessage;
 
 pub(crate) const NAME: &str = "cluster";
@@ -98,6 +99,20 @@ pub fn is_founded(snapshots: &Snapshots) -> bool {
     snapshots.load(NAME).ok().flatten().is_some_and(|loaded| loaded.contents.first() == Some(&FOUNDED))
 }
 
+/// Quarantines the record if all its generations are corrupt. It then counts as missing.
+///
+/// # Errors
+/// The files cannot be read or renamed.
+pub fn quarantine_if_corrupt(snapshots: &Snapshots) -> Result<(), StorageError> {
+    match snapshots.load(NAME) {
+        Err(error @ StorageError::Damaged(_)) => {
+            tracing::error!(%error, "cluster membership record is corrupt; quarantining it");
+            snapshots.set_aside(NAME)
+        }
+        loaded => loaded.map(drop),
+    }
+}
+
 fn store_recovered(snapshots: &Snapshots, kind: u8, cluster: Id, former: &[Id]) -> Result<(), StorageError> {
     let record = [Bytes::from([&[kind], &cluster[..], former.as_flattened()].concat())];
     // A corrupt snapshot falls back to the previous one, which must not undo or repeat the recovery.
@@ -155,6 +170,29 @@ impl StoredFormation {
         Ok(Self { own, list, searches_first, snapshots, state, agreements: Mutex::default(), may_found_alone })
     }
 
+    /// Restores a lost record from its previous generation, or from `log` if the node is the only member. A node that has Raft state
+    /// must not take part in formation again, because it could bring that state into another cluster.
+    ///
+    /// # Errors
+    /// The record is lost and cannot be restored.
+    pub fn restore_if_lost(&self, log: &Log) -> Result<(), StartError> {
+        let members = cluster::stored_members(log, METADATA)?.unwrap_or_default().members();
+        let standing = match &*self.state.lock() {
+            State::Forming(formation) if !members.is_empty() => formation.announcement().standing,
+            _ => return Ok(()),
+        };
+        let agreement = match standing {
+            Standing::Agreed(agreement) => agreement,
+            _ if members == [MemberId::of(self.own.node)] => Agreement::of(vec![self.own.clone()]),
+            _ => {
+                let lost = "the cluster membership record is missing";
+                return Err(StorageError::damaged("snapshots/cluster", 0, lost).into());
+            }
+        };
+        tracing::warn!("cluster membership record is lost; restoring it");
+        Ok(self.act(Action::Begin(agreement))?)
+    }
+
     /// The cluster ID; zeros during formation.
     pub fn cluster_id(&self) -> Id {
         match &*self.state.lock() {
@@ -181,7 +219,9 @@ impl StoredFormation {
     /// # Errors
     /// The record cannot be written.
     pub fn begin_recovery(self, new_id: Id) -> Result<(), StorageError> {
-        let former: Vec<Id> = [self.cluster_id()].into_iter().chain(self.former_ids()).take(MAX_FORMER_IDS).collect();
+        // The ID is unknown if the record was lost.
+        let current = (!self.is_forming()).then(|| self.cluster_id());
+        let former: Vec<Id> = current.into_iter().chain(self.former_ids()).take(MAX_FORMER_IDS).collect();
         store_recovered(&self.snapshots, RECOVERING, new_id, &former)
     }
 

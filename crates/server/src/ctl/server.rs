@@ -34,6 +34,8 @@ const MAX_REQUEST_BYTES: u64 = 2 * broker::admin::MAX_DEFINITIONS_BYTES as u64 +
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// A request with another one in it, for the node that its first argument names. A node of a version without it refuses it, and does nothing.
 pub(super) const ON_NODE: &str = "on_node";
+/// The name of the socket until its mode is set.
+const UNFINISHED_NAME: &str = "s";
 /// Pause after a failed accept.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
@@ -107,6 +109,13 @@ pub(super) fn end_process() {
 #[derive(Debug)]
 pub(crate) struct Control {
     listener: UnixListener,
+    /// It is dropped after the listener, which keeps the inode in use.
+    _file: SocketFile,
+}
+
+/// The socket's directory entry. Dropping it leaves an empty file in the private directory, which reserves an inode for the next start.
+#[derive(Debug)]
+struct SocketFile {
     path: SocketPath,
     /// Device and number of the file: there may be another node's by now.
     file: Option<(u64, u64)>,
@@ -122,7 +131,9 @@ impl Control {
         // The socket is created where no other user can reach it, and is moved when its mode is set. The directory is kept, because
         // creating one fails on a full disk.
         let directory = path.unfinished();
-        let unfinished: PathBuf = directory.join("s");
+        let unfinished: PathBuf = directory.join(UNFINISHED_NAME);
+        // The previous process has left one of these files. Its inode may be the last free one.
+        let _ = std::fs::remove_file(path.socket());
         let _ = std::fs::remove_file(&unfinished);
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
         std::fs::set_permissions(&directory, std::fs::Permissions::from_mode(0o700))?;
@@ -130,7 +141,7 @@ impl Control {
         std::fs::set_permissions(&unfinished, std::fs::Permissions::from_mode(0o600))?;
         std::fs::rename(&unfinished, path.socket())?;
         let file = file_id(&path.socket());
-        Ok(Self { listener, path, file })
+        Ok(Self { listener, _file: SocketFile { path, file } })
     }
 
     /// Answers clients for as long as the node runs.
@@ -157,11 +168,12 @@ impl Control {
     }
 }
 
-impl Drop for Control {
+impl Drop for SocketFile {
     fn drop(&mut self) {
         let socket = self.path.socket();
         if self.file.is_some() && file_id(&socket) == self.file {
             let _ = std::fs::remove_file(socket);
+            let _ = std::fs::File::create_new(self.path.unfinished().join(UNFINISHED_NAME));
         }
     }
 }
