@@ -64,7 +64,10 @@ pub struct GroupCopy {
 /// The directory is in use, unreadable or corrupt.
 pub fn inspect(settings: &Settings) -> Result<LocalCopy, StartError> {
     check_segments(settings)?;
-    let (store, _, recovered) = Store::open(Arc::new(DiskFs), &settings.data_dir, log_options(settings))?;
+    // Opening would otherwise replace a missing log, or extend a truncated one, and hide that loss from the next start.
+    crate::startup_repair::is_log_replicated(settings)?;
+    let options = storage::LogOptions { is_replicated: true, ..log_options(settings) };
+    let (store, _, recovered) = Store::open(Arc::new(DiskFs), &settings.data_dir, options)?;
     if recovered.torn.is_some() {
         replication::record_truncation(store.snapshots());
     }
@@ -144,7 +147,7 @@ pub fn begin(settings: &Settings) -> Result<(), StartError> {
     Ok(stored_formation(settings, snapshots)?.begin_recovery(storage::identity::uuid(random))?)
 }
 
-fn stored_formation(settings: &Settings, snapshots: Snapshots) -> Result<StoredFormation, StorageError> {
+pub(crate) fn stored_formation(settings: &Settings, snapshots: Snapshots) -> Result<StoredFormation, StorageError> {
     // The node's name and ID matter only while a cluster forms.
     StoredFormation::load(&ClusterSettings::alone(&settings.node_name), [0; 16], snapshots)
 }

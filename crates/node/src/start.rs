@@ -54,6 +54,9 @@ impl Node {
             Duration::ZERO => Arc::new(DiskFs),
             delay => Arc::new(SlowSync::new(DiskFs, delay)),
         };
+        if settings.accept_damage {
+            crate::startup_repair::check_may_accept_damage(&settings)?;
+        }
         let opened = crate::startup_repair::is_log_replicated(&settings).and_then(|is_replicated| {
             let options = LogOptions { is_replicated, ..log_options(&settings) };
             Store::open_telling(disk, &settings.data_dir, options, claimed)
@@ -166,10 +169,7 @@ impl Node {
         if accept_damage && !formation.is_recovering() {
             let members = cluster::stored_members(self.store.log(), durable::METADATA)?;
             if members.map_or(formation.founders().len(), |members| members.members().len()) > 1 {
-                let text = "--accept-damage is not allowed on a cluster member, because the other nodes have the \
-                     lost data; start this node without it, and it repairs itself. If the other nodes are permanently lost, \
-                     keep the data directory, run `warrenmq recover`, and then start with --accept-damage";
-                return Err(StartError::Links(text.to_owned()));
+                return Err(crate::startup_repair::accept_damage_refusal());
             }
         }
         if let Err(error) = durable::remove_spill_files(&**self.store.fs(), self.store.dir()) {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use durable::rejoin::{PendingRepair, Rejoin};
 use replication::{DataLoss, QuorumCheck, QuorumError, StartError};
 use storage::fs::Lock;
-use storage::{DiskFs, FileSystem, Identity, Snapshots, StorageError};
+use storage::{DiskFs, FileSystem, Identity, Log, Snapshots, StorageError};
 use tokio::time::{Instant, sleep};
 
 use crate::Settings;
@@ -106,14 +106,38 @@ pub(crate) fn is_log_replicated(settings: &Settings) -> Result<bool, StorageErro
         Ok(files) => !files.iter().any(|file| file.name.ends_with(".log")),
         Err(error) => error.kind() == ErrorKind::NotFound,
     };
-    let has_had_log = match &peers {
-        Some(peers) => peers.has_met_peers(),
-        None => replication::stored_formation::is_founded(&snapshots),
-    };
+    let has_had_log = QuorumCheck::has_met_peers(identity.node, &snapshots)
+        || peers.is_none() && replication::stored_formation::is_founded(&snapshots);
     if is_missing && has_had_log && !settings.accept_damage {
         return Err(StorageError::damaged(log, 0, "all write-ahead log files are missing"));
     }
     Ok(peers.is_some())
+}
+
+/// Refuses `--accept-damage` on a cluster member before the log is opened. Opening would continue the log after the corruption, so
+/// the next start would not notice the loss, and would vote without entries that the node has acknowledged.
+///
+/// # Errors
+/// The node has other members, or has had some and has lost its member list.
+pub(crate) fn check_may_accept_damage(settings: &Settings) -> Result<(), StartError> {
+    let dir = &settings.data_dir;
+    let Some((identity, snapshots, _lock)) = open_existing(dir) else { return Ok(()) };
+    let has_met_peers = QuorumCheck::has_met_peers(identity.node, &snapshots);
+    let is_recovering = crate::recovery::stored_formation(settings, snapshots).is_ok_and(|it| it.is_recovering());
+    if is_recovering || settings.cluster.is_none() && !has_met_peers {
+        return Ok(());
+    }
+    let (fs, options): (Arc<dyn FileSystem>, _) = (Arc::new(DiskFs), crate::start::log_options(settings));
+    let (hard_state, is_corrupt) = Log::peek_hard_state(&fs, &dir.join("log"), identity, options, durable::METADATA)?;
+    let members = cluster::Configuration::of_hard_state(&hard_state).unwrap_or_default().members().len();
+    if members > 1 || members == 0 && is_corrupt && has_met_peers { Err(accept_damage_refusal()) } else { Ok(()) }
+}
+
+pub(crate) fn accept_damage_refusal() -> StartError {
+    let text = "--accept-damage is not allowed on a cluster member, because the other nodes have the \
+         lost data; start this node without it, and it repairs itself. If the other nodes are permanently lost, \
+         keep the data directory, run `warrenmq recover`, and then start with --accept-damage";
+    StartError::Links(text.to_owned())
 }
 
 fn open_existing(dir: &Path) -> Option<(Identity, storage::Snapshots, Box<dyn Lock>)> {

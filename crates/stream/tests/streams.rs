@@ -642,7 +642,8 @@ fn a_scrub_finds_every_flipped_bit_truncation_and_missing_file_and_the_repair_re
 fn a_segment_with_a_bad_block_is_replaced_and_repaired() {
     let source = replica(&SimFs::new(2), 1 << 20);
     append(&source.of(7), 10, 6);
-    for (position, restarts) in [(0, false), (5000, false), (5000, true)] {
+    // The third position is in the last block, which hides the end of the stream.
+    for (position, restarts) in [(0, false), (5000, false), (9000, true)] {
         let fs = SimFs::new(1);
         let mut streams = replica(&fs, 1 << 20);
         fs.add_bad_block(&segment_paths(&fs)[0], position);

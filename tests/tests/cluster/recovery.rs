@@ -483,3 +483,25 @@ fn a_survivor_without_shard_snapshots_keeps_its_streams() {
     assert_recovers(&cluster, dir);
     backlog::assert_has_all(&crate::damage_of_clusters::accepting_once(&cluster, 0), "stream", 150);
 }
+
+#[test]
+fn a_refused_command_does_not_hide_a_lost_log_from_the_next_start() {
+    let mut cluster = Cluster::start_with("cluster_formation.discovery_retry_limit = 1\n");
+    fill(cluster.node(0), "orders", "quorum", 1000);
+    cluster.is_whole();
+    (1..3).for_each(|number| cluster.kill(number));
+    cluster.stop(0);
+    let (dir, mut accepting) = (data_dir(&cluster, 0), cluster.setup(0).clone());
+    accepting.arguments.push("--accept-damage".into());
+    let assert_loss_is_noticed = || {
+        assert!(Node::try_start(accepting.clone()).is_err_and(|it| it.reason().contains("not allowed")));
+        let (_, report) = recover(&cluster, dir, &["--dry-run"]);
+        assert!(report.contains("The data is corrupt"), "{report}");
+        assert!(Node::try_start(cluster.setup(0).clone()).is_err_and(|it| it.reason().contains("cannot repair")));
+    };
+    let log = std::fs::File::options().write(true).open(backlog::newest_log_file(dir)).expect("a log file");
+    log.set_len(16 << 10).expect("the file is writable");
+    assert_loss_is_noticed();
+    std::fs::remove_dir_all(dir.join("log")).expect("the log exists");
+    assert_loss_is_noticed();
+}

@@ -106,8 +106,8 @@ impl QuorumCheck {
 
     /// Whether the node has been connected to a peer. It has had a log since then.
     #[must_use]
-    pub fn has_met_peers(&self) -> bool {
-        self.histories.knows_peers()
+    pub fn has_met_peers(node: Id, snapshots: &Snapshots) -> bool {
+        RunHistories::load(MemberId::of(node).raw(), snapshots.clone()).knows_peers()
     }
 
     /// Repeats the check until the metadata and all `durable_shards` pass it. Without a `limit`, it waits indefinitely.

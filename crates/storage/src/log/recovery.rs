@@ -48,7 +48,7 @@ use crate::{
     error::{Damage, StorageError},
     fs::{BLOCK_BYTES, File, FileSystem, free_name, read_up_to},
     identity::Identity,
-    types::{FileId, FileNumber, FrameNumber},
+    types::{FileId, FileNumber, FrameNumber, GroupId},
 };
 
 /// What opening found.
@@ -127,6 +127,30 @@ pub(super) fn open(
     Ok((Log { shared }, writer, recovered))
 }
 
+impl Log {
+    /// Reads a group's newest readable hard state from a log that may be corrupt, and changes no log file. Also returns whether the
+    /// log is corrupt or missing.
+    ///
+    /// # Errors
+    /// The log cannot be opened even if its corruption is accepted.
+    pub fn peek_hard_state(
+        fs: &Arc<dyn FileSystem>,
+        dir: &Path,
+        identity: Identity,
+        options: LogOptions,
+        group: GroupId,
+    ) -> Result<(Vec<u8>, bool), StorageError> {
+        let options = LogOptions { accept_damage: true, verify: Verify::Newest, ..options };
+        fs.create_dir(dir).map_err(StorageError::io("create", dir))?;
+        let pool = Pool::open(fs.clone(), dir, options.clone())?;
+        let mut recovery = Recovery { is_read_only: true, ..Recovery::new(&**fs, dir, &pool, identity, &options)? };
+        recovery.read_all()?;
+        recovery.check_newest_file()?;
+        let hard_state = recovery.state.groups.get(&group).map(|log| log.hard_state.to_vec());
+        Ok((hard_state.unwrap_or_default(), recovery.end.is_none() || !recovery.recovered.damage.is_empty()))
+    }
+}
+
 /// Where writing goes on.
 struct End {
     file: CurrentFile,
@@ -159,6 +183,8 @@ struct Recovery<'a> {
     has_lost: bool,
     /// The newest file is damaged, or the one behind it is missing: nothing more is written there.
     ends_in_damage: bool,
+    /// Unreadable files and a torn tail stay as they are.
+    is_read_only: bool,
 }
 
 /// A header, or what is wrong with it.
@@ -191,6 +217,7 @@ impl<'a> Recovery<'a> {
             read_errors: ReadErrors::default(),
             has_lost: false,
             ends_in_damage: false,
+            is_read_only: false,
         })
     }
 
@@ -222,7 +249,7 @@ impl<'a> Recovery<'a> {
             let lost = format!("entries of Raft group {group} before this file are missing");
             let missing = if before.0 > 0 { before } else { chain[0] };
             // A loss that was accepted at an earlier file is found again after the following files have left the log.
-            if !self.accepted.iter().any(|&(file, offset)| file <= missing && offset == 0) {
+            if !self.accepted.iter().any(|&(file, _)| file <= missing) {
                 self.damage(missing, 0, lost)?;
             }
             self.state.groups.values_mut().filter(|log| !log.is_complete()).for_each(GroupIndex::lose_beginning);
@@ -279,7 +306,9 @@ impl<'a> Recovery<'a> {
                     self.damage(number, 0, (*lost).into())?;
                     self.ends_in_damage |= is_newest;
                     let Some(header) = self.guess_header(number, &file, successor)? else {
-                        self.set_aside(number)?;
+                        if !self.is_read_only {
+                            self.set_aside(number)?;
+                        }
                         aside.push(number);
                         continue;
                     };
@@ -434,7 +463,7 @@ impl<'a> Recovery<'a> {
                 self.ends_in_damage = true;
             }
         }
-        if traces.end > u64::from(offset) && !self.ends_in_damage {
+        if traces.end > u64::from(offset) && !self.ends_in_damage && !self.is_read_only {
             let dropped_bytes = traces.end - u64::from(offset);
             self.pool
                 .overwrite(|| wipe(&**file, u64::from(offset), dropped_bytes))
