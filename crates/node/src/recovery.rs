@@ -64,7 +64,10 @@ pub struct GroupCopy {
 /// The directory is in use, unreadable or corrupt.
 pub fn inspect(settings: &Settings) -> Result<LocalCopy, StartError> {
     check_segments(settings)?;
-    let (store, _, recovered) = Store::open(Arc::new(DiskFs), &settings.data_dir, log_options(settings))?;
+    // Opening would otherwise replace a missing log, or extend a truncated one, and hide that loss from the next start.
+    crate::startup_repair::is_log_replicated(settings)?;
+    let options = storage::LogOptions { is_replicated: true, ..log_options(settings) };
+    let (store, _, recovered) = Store::open(Arc::new(DiskFs), &settings.data_dir, options)?;
     if recovered.torn.is_some() {
         replication::record_truncation(store.snapshots());
     }
@@ -83,7 +86,10 @@ pub fn inspect(settings: &Settings) -> Result<LocalCopy, StartError> {
     let is_member = |member: &Member| groups.iter().any(|group| group.configuration.contains(member.id));
     let mut members: Vec<Member> = members.filter(is_member).collect();
     members.sort_by(|one, other| one.name.cmp(&other.name));
-    let cluster = stored_formation(settings, store.snapshots().clone())?.cluster_id();
+    let formation = stored_formation(settings, store.snapshots().clone())?;
+    // Without the cluster's ID, no running node would be recognized as a member.
+    formation.restore_if_lost(log)?;
+    let cluster = formation.cluster_id();
     Ok(LocalCopy { cluster, me: MemberId::of(store.node_id()), members, groups })
 }
 
@@ -135,12 +141,13 @@ pub fn begin(settings: &Settings) -> Result<(), StartError> {
         durable::mark_leaving(dir, false).map_err(StorageError::io("write to", dir))?;
     }
     durable::forget_dismissal(dir).map_err(StorageError::io("write to", dir))?;
+    replication::stored_formation::quarantine_if_corrupt(&snapshots)?;
     let mut random = [0; 16];
     getrandom::fill(&mut random).map_err(|error| StartError::Links(error.to_string()))?;
     Ok(stored_formation(settings, snapshots)?.begin_recovery(storage::identity::uuid(random))?)
 }
 
-fn stored_formation(settings: &Settings, snapshots: Snapshots) -> Result<StoredFormation, StorageError> {
+pub(crate) fn stored_formation(settings: &Settings, snapshots: Snapshots) -> Result<StoredFormation, StorageError> {
     // The node's name and ID matter only while a cluster forms.
     StoredFormation::load(&ClusterSettings::alone(&settings.node_name), [0; 16], snapshots)
 }
