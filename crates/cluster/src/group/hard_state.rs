@@ -30,6 +30,13 @@ pub(crate) struct HardState {
     pub(crate) configuration: Configuration,
 }
 
+impl Configuration {
+    /// The members in an encoded hard state. `None` if it is empty or malformed.
+    pub fn of_hard_state(record: &[u8]) -> Option<Self> {
+        HardState::decode(record).ok().map(|state| state.configuration)
+    }
+}
+
 impl HardState {
     /// A tombstone has no members, and has its removal index in `configured_at`.
     pub(crate) fn removal_index(&self) -> Option<u64> {
