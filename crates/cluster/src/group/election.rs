@@ -327,10 +327,17 @@ impl Group {
         self.transferring
     }
 
-    /// Ends a transfer that has timed out. A delayed `MsgTimeoutNow` could still elect its recipient regardless of
-    /// promises, so a leader that has sent one steps down.
+    /// Repeats the request of a transfer, or ends one that has timed out. A delayed `MsgTimeoutNow` could still elect its
+    /// recipient regardless of promises, so a leader that has sent one steps down.
     fn watch_transfer(&mut self) {
-        if !self.transferring || self.raft.raft.lead_transferee.is_some() || !self.is_leader() {
+        if !self.transferring || !self.is_leader() {
+            return;
+        }
+        if let Some(transferee) = self.raft.raft.lead_transferee {
+            // The transferee ignores the request until it has applied all committed membership changes.
+            if self.timeout_now_sent {
+                self.raft.raft.send_timeout_now(transferee);
+            }
             return;
         }
         self.transferring = false;

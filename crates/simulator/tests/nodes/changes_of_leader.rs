@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use amqp::FieldTable;
+use cluster::{ConfigurationChange, MemberChange};
 use durable::METADATA;
 use durable::moving::{Files, Guard};
 use inboxes::{LeaderInput, MetadataInput, ReplicaInput, Request, ShardInput};
@@ -216,4 +217,21 @@ fn a_leader_ignores_a_session_of_its_former_term() {
     }
     scenario.pass(500);
     assert_eq!(scenario.compare_replicas().queues[&queue.id].messages.len(), 50);
+}
+
+#[test]
+fn a_leadership_transfer_during_a_membership_change_needs_no_election_timeout() {
+    for delay_ms in 0..6 {
+        let (mut scenario, queue) = Scenario::with_one_queue(delay_ms);
+        let ([leader, next, _], group) = (scenario.roles(queue), group_of(queue));
+        let process = |host| scenario.world.process(host).expect("all nodes are running");
+        let change = ConfigurationChange(vec![MemberChange::Voter(process(next).node.peers().me())]);
+        let handle = process(leader).node.groups().handle(group);
+        let proposed = process(leader).within(|_| handle.with_node(|node, _| node.change_members(group, &change)));
+        assert!(matches!(proposed, Some(Ok(_))));
+        scenario.pass(delay_ms);
+        let started = scenario.world.now;
+        scenario.move_leader(group, next);
+        assert!(scenario.world.now < started + 200, "the transfer timed out");
+    }
 }
