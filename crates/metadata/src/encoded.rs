@@ -27,7 +27,7 @@ impl EncodedChange {
         check_limits(change).map_err(|error| refused(error.to_string()))?;
         let mut out = BytesMut::new();
         change.encode(&mut out);
-        let is_retained = matches!(&change.op, Op::Cluster(op) if matches!(**op, ClusterOp::Mqtt(MqttOp::Retain { .. } | MqttOp::TryRetain { .. })));
+        let is_retained = matches!(&change.op, Op::Cluster(op) if matches!(**op, ClusterOp::Mqtt(MqttOp::Retain { .. } | MqttOp::TryRetain { .. } | MqttOp::Fenced { .. })));
         let (bytes, max) = (out.len(), MAX_CHANGE_BYTES + if is_retained { MAX_RETAINED_MESSAGE_BYTES } else { 0 });
         if bytes > max {
             return Err(refused(format!("change of {bytes} bytes exceeds the maximum of {max} bytes")));

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use rustix::process::Signal;
-use warrenmq_tests::Wire;
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::methods::consume;
 use warrenmq_tests::model::proxy::Proxies;
-use warrenmq_tests::mqtt::{Connect, LISTENERS, Publish, enable, kind};
+use warrenmq_tests::mqtt::{Client, Connect, LISTENERS, Publish, address, enable, kind, packet, string};
+use warrenmq_tests::{Wire, eventually};
 
 fn start() -> Cluster {
     Cluster::start_as(LISTENERS, |_, setup| enable(setup))
@@ -251,4 +251,63 @@ fn a_will_does_not_overtake_the_last_message_on_a_slow_link() {
     assert_eq!(dashboard.receive().text(), "status idle");
     links.unblock(&[(near, far)]);
     assert_eq!(dashboard.texts(2), ["status online", "status device"]);
+}
+
+#[test]
+fn requests_that_a_partition_delays_do_not_change_newer_sessions() {
+    let (cluster, links, [leader, near, far]) = start_with_slow_links();
+    let (healthy, isolated) = (cluster.node(leader), cluster.node(far));
+    let mut sensor = Connect::clean("sensor").to(isolated);
+    Connect::persistent("valve").to(healthy).subscribed("commands", 1).disconnect();
+    let mut valve = Connect::persistent("valve").to(isolated).subscribed("commands", 1);
+    let send_connect = |connect: Connect, node| {
+        let mut client = Client::over(address(node), 5);
+        client.send(&connect.bytes());
+        client
+    };
+    // The isolated node still has its lease, so it proposes these changes.
+    links.block(&[(far, leader)]);
+    sensor.send_message(&Publish::new("state", "old", 1).retained());
+    valve.send(&packet(0xA2, &[&[0, 9, 0][..], &string("commands")].concat()));
+    drop(send_connect(Connect::clean("pump"), isolated));
+
+    let successors = ["sensor", "valve", "pump"].map(|id| send_connect(Connect::persistent(id), cluster.node(near)));
+    let [mut sensor, valve, pump] = successors.map(|mut client| {
+        assert_eq!(client.expect(kind::CONNACK)[1], 0);
+        client
+    });
+    sensor.publish(&Publish::new("state", "new", 1).retained());
+    [valve, pump].into_iter().for_each(|client| client.subscribed("commands", 1).disconnect());
+    links.unblock(&[(far, leader)]);
+
+    // The changes of a node are applied in order, so this connection follows the delayed ones.
+    let mut observer = Connect::clean("observer").to(isolated).subscribed("state", 1);
+    assert_eq!(observer.receive().text(), "state new");
+    observer.publish(&Publish::new("commands", "open", 1));
+    for id in ["valve", "pump"] {
+        assert_eq!(Connect::persistent(id).to(healthy).receive().text(), "commands open");
+    }
+}
+
+#[test]
+fn a_client_learns_that_its_queue_was_deleted_while_its_connack_waited() {
+    let (cluster, links, [leader, _, far]) = start_with_slow_links();
+    let node = cluster.node(leader);
+    let await_connected = |is_connected: bool| {
+        eventually("the session changes", || {
+            node.ctl_ok(&["list_mqtt_sessions", "name", "connected"]).contains(&format!("device\t{is_connected}"))
+        });
+    };
+    let _dashboard = Connect::clean("dashboard").to(cluster.node(far)).subscribed("status", 1);
+    let device = Connect::persistent("device").will("status", 0).to(node).subscribed("commands", 1);
+    links.block(&[(leader, far)]);
+    device.hang_up();
+    await_connected(false);
+    let mut device = Client::over(address(node), 5);
+    device.send(&Connect::persistent("device").bytes());
+    await_connected(true);
+    node.ctl_ok(&["delete_queue", "mqtt-subscription-deviceqos1"]);
+    links.unblock(&[(leader, far)]);
+    // On a slow machine, the CONNACK precedes the deletion.
+    assert!(device.expect(kind::CONNACK)[0] == 0 || device.closed().is_some());
 }

@@ -490,3 +490,20 @@ fn the_load_generator_receives_every_message_and_leaves_no_session() {
         eventually("the queues are deleted", || queues(&node).trim().is_empty());
     }
 }
+
+#[test]
+fn a_topic_alias_does_not_make_a_message_too_large() {
+    let node = start("");
+    let properties = [&number_property(0x27, 100)[..], &[0x22, 0, 5]].concat();
+    let mut device = Connect { properties, ..Connect::clean("device") }.to(&node).subscribed("t", 1);
+    [92, 1].into_iter().for_each(|bytes| _ = device.publish(&Publish::new("t", vec![0; bytes], 1)));
+    assert_eq!(device.receive().payload.len(), 92);
+}
+
+#[test]
+fn a_dot_in_a_filter_does_not_match_a_slash_in_a_topic_with_another_dot() {
+    let node = start("");
+    let mut device = Connect::clean("device").to(&node).subscribed("a.b/+", 1);
+    ["a/b/c.d", "a.b/c.d"].into_iter().for_each(|topic| _ = device.publish(&Publish::new(topic, "", 1)));
+    assert_eq!(device.receive().topic, "a.b/c.d");
+}

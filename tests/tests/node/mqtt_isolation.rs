@@ -1,6 +1,8 @@
 //! One MQTT client can neither use the session of another user nor harm other clients.
 
-use warrenmq_tests::methods::queue_declare;
+use amq_protocol::protocol::BasicProperties;
+use amq_protocol::types::AMQPValue;
+use warrenmq_tests::methods::{publish, queue_declare, queue_unbind, table, text};
 use warrenmq_tests::mqtt::{Connect, Publish, address, kind, number_property, packet, start};
 use warrenmq_tests::{Node, Wire, With, eventually};
 
@@ -173,4 +175,40 @@ fn a_will_needs_its_permission_when_it_is_published() {
     assert_eq!(observer.receive().text(), "status/kept kept");
     Connect::clean("revoked").to(&node).publish(&Publish::new("status/end", "", 1));
     assert_eq!(observer.receive().topic, "status/end");
+}
+
+#[test]
+fn a_reader_cannot_delete_a_shared_queue_through_an_incomplete_session() {
+    let node = start("");
+    add_user(&node, "reader", ["^$", "^$", ".*"]);
+    let (queue, reader) = ("mqtt-subscription-$share/g/jobs-shared", Connect::persistent("w").login("reader", "pw"));
+    Connect::persistent("w").to(&node).subscribed("$share/g/jobs", 1).subscribed("own", 1).disconnect();
+    Connect::clean("p").to(&node).publish(&Publish::new("jobs", "job", 1));
+    let mut operator = Wire::open(&node);
+    operator.call(queue_unbind(queue, "amq.topic", "jobs"));
+    assert_eq!(reader.to(&node).try_subscribe("$share/g/jobs", 1), NOT_AUTHORIZED);
+    assert_eq!(operator.ready(queue), 1);
+    node.ctl_ok(&["delete_queue", "mqtt-subscription-wqos1"]);
+    assert_eq!(reader.attempt(address(&node)).1, NOT_AUTHORIZED);
+}
+
+#[test]
+fn a_client_id_is_no_wildcard_in_a_topic_permission() {
+    let node = start("");
+    node.ctl_ok(&["set_topic_permissions", "guest", "amq.topic", ".*", r"^devices\.{client_id}$"]);
+    for (id, filter, code) in [("a*", "a*", 1), ("*", "+", NOT_AUTHORIZED), ("#", "#", NOT_AUTHORIZED)] {
+        assert_eq!(Connect::clean(id).to(&node).try_subscribe(&format!("devices/{filter}"), 1), code);
+    }
+}
+
+#[test]
+fn a_resumed_session_receives_a_message_that_its_cc_header_has_routed() {
+    let node = start("");
+    node.ctl_ok(&["set_topic_permissions", "guest", "amq.topic", ".*", "^own$"]);
+    Connect::persistent("device").to(&node).subscribed("own", 1).disconnect();
+    let headers = table([("CC", AMQPValue::FieldArray(vec![text("own")].into()))]);
+    let mut amqp = Wire::open(&node);
+    amqp.publish_with(publish("amq.topic", "all"), BasicProperties::default().with_headers(headers), "copy");
+    amqp.publish("amq.topic", "own", "next");
+    assert_eq!(Connect::persistent("device").to(&node).receive().text(), "all copy");
 }

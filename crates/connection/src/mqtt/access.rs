@@ -95,8 +95,9 @@ pub(super) fn requirements(
     // A shorter interval deletes the queues earlier, or at the end of this connection.
     let longest_secs = stored.map_or_else(|| imported_expiry_secs(&topology, client_id).max(1), |it| it.expiry_secs);
     let longest_secs = longest_secs.min(session.node().settings().mqtt.max_session_expiry_secs);
-    // A takeover deletes a session that ends with its connection.
-    let is_deleted = clean_start || stored.is_some_and(|stored| stored.expiry_secs == 0);
+    // A new connection deletes a session that ends with its connection, or that has lost its queues.
+    let has_queues = session_queues(client_id).iter().any(|name| topology.find_queue(name).is_some());
+    let is_deleted = clean_start || stored.is_some_and(|it| it.expiry_secs == 0 || it.had_queues && !has_queues);
     let shared = stored.iter().flat_map(|stored| stored.shared.keys());
     let shared: Vec<_> =
         shared.filter(|filter| topology.find_queue(&shared_queue(filter)).is_some()).cloned().collect();

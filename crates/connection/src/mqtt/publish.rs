@@ -290,6 +290,10 @@ impl Adapter<'_> {
 
     /// Publishes the held messages of a connection that ends.
     pub(super) fn publish_all_held(&mut self) {
+        if self.mqtt.inbound.is_holding() && !self.owns_session() {
+            // They are unacknowledged, and would follow the will or the messages of the next connection.
+            self.mqtt.inbound.held.clear();
+        }
         self.mqtt.inbound.retains_in_flight.clear();
         // The client sends these again, and its next connection may not know their identifiers.
         let saves = self.committed_saves();

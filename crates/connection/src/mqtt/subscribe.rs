@@ -67,6 +67,8 @@ pub(super) struct Request {
     actions: VecDeque<Action>,
     /// The action whose reply is outstanding.
     running: Option<Action>,
+    /// The current change has made the session a member of a shared subscription.
+    has_joined: bool,
     /// The first refusal of the current change.
     failure: Option<(Reason, String)>,
     /// The new subscriptions that receive retained messages after the SUBACK.
@@ -88,6 +90,7 @@ impl Request {
             current: None,
             actions,
             running: None,
+            has_joined: false,
             failure: None,
             retained,
             is_retained_saved: false,
@@ -114,12 +117,8 @@ impl Request {
     /// Replaces the remaining actions of the current change with those that undo it.
     fn fail(&mut self, reason: Reason, text: String) {
         self.actions.clear();
-        // A resumed session keeps its membership, because the last member's departure deletes the backlog.
-        if self.failure.is_none()
-            && self.kind != Kind::Resume
-            && let Some(((filter, Some(_)), false)) = &self.current
-            && filter.starts_with(SHARED_PREFIX)
-        {
+        // An earlier membership remains, because the last member's departure deletes the backlog.
+        if std::mem::take(&mut self.has_joined) {
             self.actions.push_back(Action::Share(None));
         }
         self.failure.get_or_insert((reason, text));
@@ -399,6 +398,8 @@ impl Adapter<'_> {
                 let Some(((filter, _), _)) = &request.current else { return Ok(()) };
                 let options = options.map(|options| SharedOptions { flags: options.to_byte(), id: options.id });
                 let (client_id, connection) = (self.mqtt.client_id.clone(), session.handle().id.0);
+                request.has_joined = options.is_some()
+                    && session.vhost().mqtt().session(&client_id).is_some_and(|it| !it.shared.contains_key(filter));
                 propose(
                     session,
                     MqttOp::Share { client_id, connection, filter: filter.clone(), options },
@@ -454,6 +455,7 @@ impl Adapter<'_> {
 
     fn complete_change(&mut self, request: &mut Request) -> Result<(), Stop> {
         let current = request.current.take();
+        request.has_joined = false;
         if let Some((reason, text)) = request.failure.take() {
             if reason == Reason::SERVER_BUSY {
                 // A SUBACK cannot ask the client to try again.

@@ -2,13 +2,16 @@
 
 use std::time::{Duration, Instant};
 
-use metadata::mqtt::Eviction;
+use inboxes::FeatureLevel;
+use metadata::Change;
+use metadata::mqtt::{Eviction, Fence, MqttOp};
 use mqtt::Reason;
+use session::Session;
 
 use super::{Adapter, Phase};
 
 /// The connection has no more input if it has been ready for this long without a packet.
-const QUIET_PERIOD: Duration = Duration::from_millis(10);
+pub(super) const QUIET_PERIOD: Duration = Duration::from_millis(10);
 /// The longest time for the remaining input. It is shorter than the time for which the new connection waits.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -22,6 +25,16 @@ impl Takeover {
     pub(super) fn closes_at(&self) -> Instant {
         self.quiet_at.min(self.deadline)
     }
+}
+
+/// Keeps an op from taking effect after another connection of the client has superseded it. A single node does not reorder ops.
+pub(super) fn fenced(session: &Session, client_id: &str, fence: Fence, op: MqttOp) -> MqttOp {
+    let peers = session.node().peers();
+    if peers.members().len() <= 1 || !peers.all_support(FeatureLevel::EXACTLY_ONCE) {
+        return op;
+    }
+    let change = Change { vhost: session.vhost().name().into(), op: op.clone().into() };
+    fence.guard(client_id, &change).unwrap_or(op)
 }
 
 impl Adapter<'_> {

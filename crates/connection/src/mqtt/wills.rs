@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use inboxes::FeatureLevel;
 use metadata::Vhost;
-use metadata::mqtt::{MqttOp, Will};
+use metadata::mqtt::{Fence, MqttOp, Will};
 use mqtt::convert::{Mapping, Publisher};
 use mqtt::{Message, Properties, Qos};
 use node::Node;
@@ -25,6 +25,7 @@ use tokio::task::JoinSet;
 use topology::auth::{Access, Permission, Resource, User};
 
 use super::publish::{publish_stored, retained_copy};
+use super::takeover::fenced;
 use super::{CHANNEL, mapping, propose};
 
 /// The longest time between two checks. A node that becomes the leader is not notified.
@@ -104,7 +105,7 @@ async fn publish_batch(node: &Arc<Node>, vhost: Arc<Vhost>, mut due: Vec<DueWill
 
 /// Whether no new connection of its client has cancelled a will.
 fn is_pending(session: &Session, (client_id, connection, _): &DueWill) -> bool {
-    session.vhost().mqtt().pending_wills_of(client_id).any(|(other, _)| other == *connection)
+    Fence::Will(*connection).holds(&session.vhost().mqtt(), client_id)
 }
 
 /// Whether the user who set a will may still publish it. The decision of an external backend is not repeated.
@@ -136,12 +137,14 @@ fn message_of(will: &Will) -> Message<'_> {
 async fn publish(node: &Node, session: &mut Session, due: &[DueWill]) -> Option<()> {
     let settings = &node.settings().mqtt;
     if settings.stores_retained && due.iter().any(|(.., will)| will.retain) {
-        for (client_id, _, will) in due.iter().filter(|due| due.2.retain && is_pending(session, due)) {
+        for (client_id, connection, will) in due.iter().filter(|due| due.2.retain && is_pending(session, due)) {
             let (state, retained) = (session.vhost().mqtt(), retained_copy(&message_of(will), &will.message.payload));
             if !state.can_retain(&will.topic, retained.as_ref(), settings.retained_limits) {
                 tracing::warn!(client_id = &**client_id, "an MQTT retained message was not stored");
             }
-            propose(session, state.retain_will_op(&will.topic, retained, settings.retained_limits), None);
+            let op = state.retain_will_op(&will.topic, retained, settings.retained_limits);
+            drop(state);
+            propose(session, fenced(session, client_id, Fence::Will(*connection), op), None);
         }
         node.wait_for_metadata().await.ok()?;
     }

@@ -5,6 +5,7 @@
 
 mod apply;
 mod exchanges;
+mod fence;
 mod op;
 #[cfg(test)]
 mod tests;
@@ -17,6 +18,7 @@ pub use topology::MQTT_QUEUE_PREFIX as QUEUE_PREFIX;
 
 pub use self::apply::{Effects, Eviction, apply, delete_user};
 pub use self::exchanges::{Assignment, Exchanges, PendingPublish, Progress, QueuePosition, SessionExchanges};
+pub use self::fence::Fence;
 pub use self::op::MqttOp;
 pub(crate) use self::op::{FIRST_KIND, LAST_KIND};
 use crate::OwnerNode;

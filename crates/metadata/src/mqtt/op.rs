@@ -4,14 +4,14 @@ use bytes::{BufMut, Bytes, BytesMut};
 use queue::PublishId;
 
 use super::{
-    Assignment, Message, Owner, PacketIds, PendingPublish, PendingWill, Progress, QueueHistory, QueuePosition,
+    Assignment, Fence, Message, Owner, PacketIds, PendingPublish, PendingWill, Progress, QueueHistory, QueuePosition,
     Retained, RetainedCursors, RetainedLimits, Session, SharedOptions, Will,
 };
 use crate::OwnerNode;
 use crate::op::{Input, OpError, text};
 
 pub(crate) const FIRST_KIND: u8 = 32;
-pub(crate) const LAST_KIND: u8 = 49;
+pub(crate) const LAST_KIND: u8 = 50;
 
 /// A change of the MQTT state. It requires `FeatureLevel::MQTT`.
 ///
@@ -79,6 +79,8 @@ pub enum MqttOp {
     SetPacketLimit { client_id: Box<str>, connection: Option<u64>, max_bytes: u32 },
     /// Like [`Self::Retain`], but a message that exceeds the limits changes nothing.
     TryRetain { topic: Box<str>, retained: Option<Retained>, limits: RetainedLimits },
+    /// An encoded change that takes effect only if `fence` holds for the client.
+    Fenced { client_id: Box<str>, fence: Fence, change: Bytes },
 }
 
 /// A value with a binary encoding. Integers are little-endian.
@@ -182,6 +184,7 @@ ops! {
     47 SaveInterrupted { client_id, connection, packet_ids }
     48 SetPacketLimit { client_id, connection, max_bytes }
     49 TryRetain { topic, retained, limits }
+    50 Fenced { client_id, fence, change }
 }
 
 fn put_length(length: usize, out: &mut BytesMut) {
@@ -200,6 +203,29 @@ impl Field for bool {
 
     fn read(input: &mut Input<'_>) -> Result<Self, OpError> {
         Ok(input.flags(1)? == 1)
+    }
+}
+
+impl Field for Fence {
+    fn put(&self, out: &mut BytesMut) {
+        let (kind, value) = match *self {
+            Self::NoSession => (0, None),
+            Self::Owner(connection) => (1, Some(connection)),
+            Self::OfflineSince(at_ms) => (2, Some(at_ms)),
+            Self::Will(connection) => (3, Some(connection)),
+        };
+        out.put_u8(kind);
+        value.iter().for_each(|value| value.put(out));
+    }
+
+    fn read(input: &mut Input<'_>) -> Result<Self, OpError> {
+        match u8::read(input)? {
+            0 => Ok(Self::NoSession),
+            1 => u64::read(input).map(Self::Owner),
+            2 => u64::read(input).map(Self::OfflineSince),
+            3 => u64::read(input).map(Self::Will),
+            value => Err(OpError::Unknown { what: "MQTT fence", value }),
+        }
     }
 }
 

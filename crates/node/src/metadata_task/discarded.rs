@@ -117,6 +117,11 @@ impl Additions {
             Op::Admin(op) => self.apply_admin(vhost, op),
             Op::Cluster(op) => {
                 if let ClusterOp::Mqtt(op) = &**op
+                    && let Some(change) = op.fenced_change()
+                {
+                    self.apply(&change, id, directory);
+                }
+                if let ClusterOp::Mqtt(op) = &**op
                     && let MqttOp::Retain { topic, retained, .. } | MqttOp::TryRetain { topic, retained, .. } = op
                 {
                     let key = (vhost.to_string(), topic.to_string());

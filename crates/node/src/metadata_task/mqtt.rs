@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
-use inboxes::Event;
+use amqp::{AMQPValue, Exception, MethodId, ReplyCode};
+use inboxes::{ConnectionHandle, Event, FeatureLevel, ProtocolKind};
 use metadata::events::Cause;
-use metadata::mqtt::{self, MqttOp};
-use metadata::{Applied, Change, OwnerNode, Vhost};
+use metadata::mqtt::{self, Fence, MqttOp};
+use metadata::{Applied, Change, ClusterOp, Op, OwnerNode, Vhost};
+use queue::QueueId;
 use runtime::clock;
 use tokio::time::Instant;
 
@@ -33,10 +35,40 @@ impl ReplicatedMetadata {
         }
     }
 
-    pub(super) fn apply_mqtt(&mut self, vhost: &Vhost, op: &MqttOp, cause: Cause<'_>) -> Applied {
+    /// Makes a change of a subscription or a retained message depend on its MQTT connection still owning the session.
+    pub(super) fn fence_mqtt_request(&self, change: &Change, requester: &ConnectionHandle) -> Option<Change> {
+        let info = requester.info.get().filter(|info| matches!(info.protocol, ProtocolKind::Mqtt { .. }))?;
+        let needs_fence = match &change.op {
+            Op::Cluster(op) => matches!(**op, ClusterOp::Mqtt(MqttOp::TryRetain { .. })),
+            op => matches!(op, Op::BindQueue(_) | Op::UnbindQueue(_)),
+        };
+        // A single node applies all changes in the order of their requests.
+        if !needs_fence || self.state.nodes.len() == 1 || !self.peers.all_support(FeatureLevel::EXACTLY_ONCE) {
+            return None;
+        }
+        let AMQPValue::LongString(client_id) = info.client_properties.get("client_id")? else { return None };
+        let op = Fence::Owner(requester.id.0).guard(str::from_utf8(client_id.as_bytes()).ok()?, change)?;
+        Some(Change { vhost: change.vhost.clone(), op: op.into() })
+    }
+
+    pub(super) fn apply_mqtt(
+        &mut self,
+        vhost: &Vhost,
+        op: &MqttOp,
+        id: QueueId,
+        cause: Cause<'_>,
+    ) -> Result<Applied, Exception> {
         let (applied, effects) = mqtt::apply(vhost, op, cause);
         self.apply_mqtt_effects(effects);
-        applied
+        match op.fenced_change() {
+            None => Ok(applied),
+            // Accepted corruption can have removed the change that met the condition.
+            Some(change) if applied == Applied::Changed || self.has_gaps => self.apply(&change, id, cause),
+            Some(_) => {
+                let text = "the MQTT session changed while the request was in flight";
+                Err(Exception::new(ReplyCode::ResourceLocked, text, MethodId::NONE))
+            }
+        }
     }
 
     pub(super) fn delete_mqtt_sessions_of(&mut self, user: &str, cause: Cause<'_>) {

@@ -34,7 +34,8 @@ pub(super) struct Kept {
 impl ReplicatedMetadata {
     /// Asks for a change.
     pub(super) fn keep(&mut self, change: &Change, reply_to: Option<ReplyTo>) {
-        self.keep_as(change, reply_to, Validity::Requested);
+        let fenced = reply_to.as_ref().and_then(|reply_to| self.fence_mqtt_request(change, &reply_to.handle));
+        self.keep_as(fenced.as_ref().unwrap_or(change), reply_to, Validity::Requested);
     }
 
     /// Asks for a change that is valid only while this node remains the leader.

@@ -186,6 +186,9 @@ impl TopicPermissions {
     ) -> bool {
         let stored = if permission == Permission::Write { &self.write } else { &self.read };
         let source = stored.as_str();
+        // In a binding key, such a client ID would match the topics of all clients.
+        let has_wildcard = |client_id: &str| client_id.split('.').any(|word| word == "*" || word == "#");
+        let client_id = client_id.filter(|client_id| permission != Permission::Read || !has_wildcard(client_id));
         match client_id.filter(|_| permission != Permission::Configure && source.contains(CLIENT_ID)) {
             Some(client_id) => compile_cached(&expand(source, vhost, user, client_id))
                 // A client ID that makes the stored expression invalid must not gain access through a translation.

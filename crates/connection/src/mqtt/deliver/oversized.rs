@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use inboxes::FeatureLevel;
 use metadata::mqtt::MqttOp;
-use mqtt::MAX_PACKET_BYTES;
 use mqtt::encode::PublishHead;
+use mqtt::{MAX_PACKET_BYTES, Version};
 use queue::Outcome;
 
 use super::{Outbound, Outgoing};
@@ -26,7 +26,23 @@ pub(super) struct Oversized {
     requeue_at: Option<Instant>,
 }
 
+impl Outgoing<'_> {
+    /// The size without a Topic Alias. Only MQTT 5.0 has size limits and aliases.
+    fn packet_bytes(&self) -> usize {
+        let Self { topic, qos, retain, is_duplicate, ref properties, ref payload, .. } = *self;
+        PublishHead { topic, qos, retain, is_duplicate, packet_id: 0, properties, payload_bytes: payload.len() }
+            .packet_bytes(Version::V5)
+    }
+}
+
 impl Outbound {
+    /// Whether a message may have a Topic Alias. The alias must not be what makes it too large.
+    #[inline]
+    pub(super) fn allows_alias(&self, outgoing: &Outgoing<'_>) -> bool {
+        self.max_aliases > 0
+            && self.max_packet_bytes.checked_sub(outgoing.packet_bytes()).is_none_or(|room| room >= ALIAS_BYTES)
+    }
+
     #[inline]
     pub(in crate::mqtt) fn requeue_at(&self) -> Option<Instant> {
         self.oversized.as_ref()?.requeue_at
@@ -41,11 +57,7 @@ impl Adapter<'_> {
         if max_bytes == MAX_PACKET_BYTES {
             return false;
         }
-        let Outgoing { topic, qos, retain, is_duplicate, tag, ref properties, ref payload, .. } = *outgoing;
-        let head =
-            PublishHead { topic, qos, retain, is_duplicate, packet_id: 0, properties, payload_bytes: payload.len() };
-        let bytes =
-            head.packet_bytes(self.mqtt.version) + if self.mqtt.outbound.max_aliases > 0 { ALIAS_BYTES } else { 0 };
+        let bytes = outgoing.packet_bytes();
         if bytes <= max_bytes || !self.mqtt.node.peers().all_support(FeatureLevel::EXACTLY_ONCE) {
             return false;
         }
@@ -60,7 +72,7 @@ impl Adapter<'_> {
         });
         let is_requeued = self.session.vhost().mqtt().other_member_accepts(&shared.filter, &self.mqtt.client_id, bytes);
         if is_requeued {
-            oversized.tags.push(tag);
+            oversized.tags.push(outgoing.tag);
             oversized.requeue_at.get_or_insert(self.session.now() + REQUEUE_DELAY);
         }
         is_requeued
