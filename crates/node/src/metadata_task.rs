@@ -515,7 +515,7 @@ impl ReplicatedMetadata {
         if let Op::Cluster(op) = &change.op
             && let ClusterOp::Mqtt(op) = &**op
         {
-            return Ok(self.apply_mqtt(&vhost, op, cause));
+            return self.apply_mqtt(&vhost, op, id, cause);
         }
         let Self { shards, peers, state, .. } = self;
         let location_of = |home: &OwnerNode| state::location_of_owner(shards, home, id);

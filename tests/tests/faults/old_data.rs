@@ -429,6 +429,18 @@ fn a_refused_retained_message_keeps_its_predecessor_in_a_replay() {
     assert_eq!(node.ctl_ok(&["list_retained_messages", "-s", "name", "payload_bytes"]), "t\t4\n");
 }
 
+/// The log has a fenced change of each kind. A retained message of 1 byte and a clean start were refused after a network partition.
+#[test]
+fn fenced_mqtt_changes_keep_their_outcome_in_a_replay() {
+    let cluster = Cluster::start_as("", |number, setup| {
+        unpack("mqtt-fenced", NAMES[number], setup.data_dir.as_ref().expect("each has its own"));
+    });
+    eventually("the log is replayed", || {
+        cluster.node(0).ctl_ok(&["list_retained_messages", "-s", "name", "payload_bytes"]) == "state\t5\nwill\t7\n"
+    });
+    assert_eq!(cluster.node(0).ctl_ok(&["list_mqtt_sessions", "-s", "name", "subscriptions"]), "device\t1\n");
+}
+
 /// The state of `early` is in the snapshots, and that of `late` in the log. For each, a publisher's message was enqueued without a PUBREC,
 /// and a member of a shared subscription has not answered another message.
 #[test]

@@ -6,7 +6,7 @@ use amqp::{AMQPValue, FieldTable};
 use base64::Engine as _;
 use bytes::Bytes;
 use inboxes::{FeatureLevel, ProtocolKind};
-use metadata::mqtt::{MAX_CLIENT_ID_BYTES, MqttOp, Owner, PacketIds, Will};
+use metadata::mqtt::{Fence, MAX_CLIENT_ID_BYTES, MqttOp, Owner, PacketIds, Will};
 use mqtt::{Ack, AckKind, Connect, Property, Reason, Version, encode, topic};
 use runtime::clock;
 use session::{Confirm, Credentials, ErrorKind, OpenSpec, Output, Refusal, Session};
@@ -14,6 +14,7 @@ use session::{Confirm, Credentials, ErrorKind, OpenSpec, Output, Refusal, Sessio
 use super::access::{self, Checks};
 use super::exactly_once::{ExactlyOnce, Origin};
 use super::progress::ProgressTracker;
+use super::takeover::{QUIET_PERIOD, fenced};
 use super::wills::{self, next_output};
 use super::{Adapter, CANCEL_WILL, CHANNEL, CLAIM, Phase, RECEIVE_MAXIMUM, Stop, key_mapping, propose, queue_history};
 use crate::protocol;
@@ -30,6 +31,8 @@ enum Step {
     Authenticate,
     Open,
     Authorize,
+    /// The socket is read until this time. A client that has given up this CONNECT may have a newer session, which the claim would end.
+    WatchSocket(Instant),
     Claim,
     /// The response to the previous step is outstanding.
     AwaitResponse,
@@ -60,6 +63,8 @@ pub(super) struct Connecting {
     clean_start: bool,
     is_assigned: bool,
     force: bool,
+    /// [`Step::WatchSocket`] has passed.
+    is_watched: bool,
     will: Option<Will>,
     checks: Checks,
 }
@@ -67,6 +72,17 @@ pub(super) struct Connecting {
 impl Connecting {
     pub(super) fn poll_at(&self) -> Option<Instant> {
         self.poll_at
+    }
+
+    pub(super) fn watches_socket(&self) -> bool {
+        matches!(self.step, Step::WatchSocket(_))
+    }
+
+    /// More packets follow the CONNECT. They are handled even if the client has closed its socket.
+    pub(super) fn end_watch(&mut self) {
+        if self.watches_socket() {
+            self.step = Step::Claim;
+        }
     }
 
     /// Schedules the next look at the replicated state. Returns `false` if the takeover has timed out.
@@ -117,6 +133,7 @@ impl Adapter<'_> {
             clean_start: connect.clean_start,
             is_assigned: connect.client_id.is_empty(),
             force: false,
+            is_watched: false,
             will: connect.will.map(|will| self.stored_will(&will)).transpose()?,
             checks: Checks::default(),
         }));
@@ -245,7 +262,10 @@ impl Adapter<'_> {
 
     /// Runs the next step of the CONNECT.
     pub(super) fn continue_connect(&mut self) -> Result<(), Stop> {
+        // The claim applies only to the session whose permissions were checked.
+        let mut checked = Fence::NoSession;
         if matches!(&self.mqtt.phase, Phase::Connecting(it) if matches!(it.step, Step::Authorize | Step::Claim)) {
+            checked = Fence::current(&self.session.vhost().mqtt(), &self.mqtt.client_id);
             self.authorize_session(false)?;
         }
         let Phase::Connecting(connecting) = &mut self.mqtt.phase else { return Err(Stop::Later) };
@@ -285,6 +305,15 @@ impl Adapter<'_> {
                 self.wire.handshake_timeout = now.duration_since(session.created_at()) + CLUSTER_TIMEOUT;
                 Step::Claim
             }
+            Step::WatchSocket(until) if now < until => return Err(Stop::Later),
+            Step::WatchSocket(_) => Step::Claim,
+            Step::Claim
+                if !connecting.is_watched
+                    && is_disruptive(session, &self.mqtt.client_id, connecting, self.mqtt.farewell.expiry_secs) =>
+            {
+                (connecting.is_watched, connecting.poll_at) = (true, Some(now + QUIET_PERIOD));
+                Step::WatchSocket(now + QUIET_PERIOD)
+            }
             Step::Claim => {
                 let op = MqttOp::Connect {
                     client_id: self.mqtt.client_id.clone(),
@@ -297,7 +326,7 @@ impl Adapter<'_> {
                 };
                 self.mqtt.history.is_imported =
                     !connecting.clean_start && queue_history::is_imported(session, &self.mqtt.client_id);
-                propose(session, op, Some(CLAIM));
+                propose(session, fenced(session, &self.mqtt.client_id, checked, op), Some(CLAIM));
                 if self.mqtt.history.is_imported {
                     queue_history::save(session, &self.mqtt.client_id, self.mqtt.history);
                 }
@@ -360,6 +389,14 @@ impl Adapter<'_> {
     pub(super) fn will_cancelled(&mut self) {
         if let Phase::Connecting(connecting) = &mut self.mqtt.phase {
             connecting.step = Step::AwaitWill;
+        }
+    }
+
+    /// The claim was refused, because the session changed while it was in flight.
+    pub(super) fn claim_again(&mut self) {
+        if let Phase::Connecting(connecting) = &mut self.mqtt.phase {
+            (connecting.step, connecting.waiting_since) = (Step::Claim, self.session.now());
+            (connecting.force, connecting.is_watched) = (false, false);
         }
     }
 
@@ -527,6 +564,14 @@ impl Adapter<'_> {
             now_ms: clock::latest_ms(),
         })
     }
+}
+
+/// Whether a claim would close a connection, delete a session or shorten its expiry interval.
+fn is_disruptive(session: &Session, client_id: &str, connecting: &Connecting, expiry_secs: u32) -> bool {
+    let state = session.vhost().mqtt();
+    state
+        .session(client_id)
+        .is_some_and(|it| connecting.clean_start || it.owner.is_some() || expiry_secs < it.expiry_secs)
 }
 
 /// Ties a session and its will to their user. A user of an external backend is unrelated to an internal user of the same name.

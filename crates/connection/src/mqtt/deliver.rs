@@ -310,7 +310,7 @@ impl Adapter<'_> {
             }
         }
         if !is_matched {
-            let (qos, id) = self.match_routing_key(delivered.consumer, (exchange, key), &stored, topic)?;
+            let (qos, id) = self.match_routing_key(delivered, (exchange, key), &stored, topic)?;
             granted = Some(if queue == Some(0) { Qos::AtMostOnce } else { qos });
             if id != 0 && is_v5 {
                 Property::SubscriptionId(id).encode(&mut properties);
@@ -343,6 +343,7 @@ impl Adapter<'_> {
     /// Writes a PUBLISH, for which the window must have room. Returns `false` if it is too large for the client, and dead-letters it.
     #[inline]
     fn send_publish(&mut self, outgoing: Outgoing<'_>) -> bool {
+        let allows_alias = self.mqtt.outbound.allows_alias(&outgoing);
         let Outgoing { topic, qos, retain, is_duplicate, packet_id, tag, source, mut properties, payload } = outgoing;
         if !properties.is_empty()
             && let Some(clean) = mqtt::Properties::from_raw_trusted(&properties).without_disallowed_characters()
@@ -350,9 +351,9 @@ impl Adapter<'_> {
             properties = clean;
         }
         let outbound = &mut self.mqtt.outbound;
-        let known_alias = if outbound.max_aliases == 0 { None } else { outbound.aliases.get(topic).copied() };
+        let known_alias = if allows_alias { outbound.aliases.get(topic).copied() } else { None };
         let next_alias = u16::try_from(outbound.aliases.len() + 1).ok().filter(|alias| *alias <= outbound.max_aliases);
-        let alias = known_alias.or(next_alias);
+        let alias = known_alias.or(next_alias).filter(|_| allows_alias);
         alias.into_iter().for_each(|alias| Property::TopicAlias(alias).encode(&mut properties));
         let head = PublishHead {
             topic: if known_alias.is_some() { "" } else { topic },

@@ -251,9 +251,9 @@ impl Protocol for Mqtt {
     #[inline]
     fn wants_input(&self) -> bool {
         let gated = self.exactly_once.as_ref().map_or(0, |state| state.gated_packets());
-        match self.phase {
+        match &self.phase {
             Phase::AwaitingConnect | Phase::Closing => true,
-            Phase::Connecting(_) => false,
+            Phase::Connecting(connecting) => connecting.watches_socket(),
             Phase::Connected => {
                 self.request.is_none()
                     && !self.inbound.is_holding()
@@ -317,6 +317,9 @@ impl Adapter<'_> {
 
     /// Handles the complete packets of `input`, and returns the number of bytes that it has used.
     fn read_packets(&mut self, input: &[u8]) -> usize {
+        if let Phase::Connecting(connecting) = &mut self.mqtt.phase {
+            connecting.end_watch();
+        }
         let mut used = 0;
         // Consecutive publishes can join those that are held, so that they share a commit.
         while matches!(self.mqtt.phase, Phase::AwaitingConnect | Phase::Connected)
@@ -434,6 +437,9 @@ impl Adapter<'_> {
             } => match result {
                 _ if self.is_closing() => {}
                 Ok(applied) => self.changed(token, *applied),
+                Err(exception) if token == CLAIM && exception.code == amqp::ReplyCode::ResourceLocked => {
+                    self.claim_again()
+                }
                 Err(exception) => self.stop(Refusal::from(exception.clone()).into()),
             },
             Event::Close(text) if **text == *Eviction::TakenOver.text() => self.begin_takeover(),

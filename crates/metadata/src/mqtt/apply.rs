@@ -131,6 +131,8 @@ impl Step<'_> {
                 self.state.reserved_will_bytes += session.reserved_will_bytes();
                 self.state.sessions.insert(client_id.clone(), session.clone());
             }
+            // The node applies the change within, which need not be an MQTT op.
+            MqttOp::Fenced { ref client_id, fence, .. } => fence.holds(self.state, client_id).then_some(())?,
             MqttOp::RestoreWill { ref client_id, connection, ref will } => {
                 self.add_will(client_id, connection, will.clone());
             }

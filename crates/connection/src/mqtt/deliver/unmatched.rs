@@ -3,8 +3,9 @@
 use metadata::mqtt::session_queues;
 use metadata::{RESTORE, RESTORE_CLAIM_PREFIX};
 use mqtt::convert::Stored;
-use mqtt::{Qos, topic};
-use queue::Outcome;
+use mqtt::{Qos, SubscriptionOptions, topic};
+use queue::{Message, Outcome};
+use session::Delivered;
 
 use super::Withheld;
 use crate::mqtt::{Adapter, mapping};
@@ -14,7 +15,7 @@ impl Adapter<'_> {
     #[inline(never)]
     pub(super) fn match_routing_key(
         &mut self,
-        consumer: u32,
+        delivered: &Delivered<&Message>,
         (exchange, key): (&str, &str),
         stored: &Stored<'_>,
         name: &mut String,
@@ -23,8 +24,10 @@ impl Adapter<'_> {
         // A filter matches `words` exactly if its binding matches the routing key.
         keys.filter(key, &mut words);
         let mut is_false_match = name.starts_with('$');
-        for (filter, options) in self.mqtt.subscriptions.of_consumer(consumer) {
-            let is_aliased = keys.match_alias(filter, &words).is_some();
+        for (filter, options) in self.mqtt.subscriptions.of_consumer(delivered.consumer) {
+            // An alias binding can also match the exact key of a topic.
+            let is_aliased = keys.match_alias(filter, &words).is_some()
+                || stored.has_exact_topic && keys.match_alias(filter, name).is_some();
             if !is_aliased && !topic::matches(filter, &words) {
                 continue;
             }
@@ -40,6 +43,9 @@ impl Adapter<'_> {
             if let Some(aliased) = keys.match_alias(filter, name) {
                 *name = aliased;
             }
+            return Ok((options.qos, options.id));
+        }
+        if let Some(options) = self.match_cc(delivered) {
             return Ok((options.qos, options.id));
         }
         // The message preceded an UNSUBSCRIBE, or it was routed by another binding or the default exchange. In a resumed session,
@@ -89,5 +95,25 @@ impl Adapter<'_> {
         };
         self.session.end_request();
         Ok(is_allowed)
+    }
+
+    /// The subscription that matches a routing key in the `CC` header.
+    fn match_cc(&self, delivered: &Delivered<&Message>) -> Option<SubscriptionOptions> {
+        let (keys, mut copies) = (mapping(&self.mqtt.node).keys, Vec::new());
+        let headers = amqp::Properties::from_raw_trusted(delivered.message.properties()).headers()?;
+        shards::sender_selected(headers, "CC", &mut copies).ok()?;
+        copies.into_iter().find_map(|key| {
+            let mut words = String::new();
+            keys.filter(key, &mut words);
+            let is_match = |filter: &str| {
+                if keys.is_ambiguous(filter) {
+                    keys.match_alias(filter, &words).is_some()
+                } else {
+                    topic::matches(filter, &words)
+                }
+            };
+            let mut subscriptions = self.mqtt.subscriptions.of_consumer(delivered.consumer);
+            subscriptions.find(|(filter, _)| is_match(filter)).map(|(_, options)| options)
+        })
     }
 }
