@@ -35,6 +35,10 @@ const DISCONNECTED_ALLOWANCE_BYTES: u64 = 1 << 20;
 const MAX_SPOOLED_WATERMARKS: u64 = 16;
 /// The read-ahead of waiting stream consumers takes at most this fraction of the watermark, which leaves room for the body cache.
 const READ_AHEAD_DIVISOR: u64 = 8;
+/// The wide routes that publishers keep take at most this fraction of the watermark.
+const ROUTES_DIVISOR: u64 = 16;
+/// Their limit under a high watermark. Each listing of channels copies them.
+const MAX_ROUTE_BYTES: u64 = 64 << 20;
 /// The most background reads for stream consumers at a time. That many keep a disk busy, and their results take about 16 MiB.
 const MAX_STREAM_READS: usize = 32;
 /// What a node tells others that it is short of; they block publishers, too.
@@ -77,6 +81,9 @@ pub struct Alarms {
     spooled_bytes: Arc<AtomicU64>,
     /// The sum of all [`Reservation`]s of read-ahead.
     read_ahead_bytes: Arc<AtomicU64>,
+    /// The sum of all [`Reservation`]s of routes.
+    route_bytes: Arc<AtomicU64>,
+    retained_searches: Arc<()>,
     stream_reads: Arc<Semaphore>,
     stream_scans: Arc<Semaphore>,
     /// The sum of all [`Reservation`]s of memory that is about to be allocated.
@@ -95,7 +102,7 @@ pub struct Alarms {
     pub(crate) transaction_abort_bytes: AtomicU64,
 }
 
-/// Memory that is about to be allocated, a stream consumer's read-ahead, or disk space for spooled output. It counts against its limit
+/// Memory that is about to be allocated, a stream consumer's read-ahead, routes, or disk space for spooled output. It counts against its limit
 /// until this value is dropped.
 #[derive(Debug)]
 pub struct Reservation {
@@ -146,6 +153,8 @@ impl Alarms {
             announced: Mutex::new([false; 2]),
             spooled_bytes: Arc::default(),
             read_ahead_bytes: Arc::default(),
+            route_bytes: Arc::default(),
+            retained_searches: Arc::default(),
             stream_reads: Arc::new(Semaphore::new(MAX_STREAM_READS)),
             stream_scans: Arc::new(Semaphore::new(std::thread::available_parallelism().map_or(1, usize::from))),
             reserved_bytes: Arc::default(),
@@ -293,6 +302,17 @@ impl Alarms {
     pub fn reserve_read_ahead(&self, bytes: u64) -> Option<Reservation> {
         let limit = self.settings.memory_high_watermark_bytes.bytes() / READ_AHEAD_DIVISOR;
         Reservation::within(limit, &self.read_ahead_bytes, bytes)
+    }
+
+    /// Counts the wide routes that a publisher keeps between its turns. After `None`, the publisher must free them.
+    pub fn reserve_routes(&self, bytes: u64) -> Option<Reservation> {
+        let limit = self.settings.memory_high_watermark_bytes.bytes() / ROUTES_DIVISOR;
+        Reservation::within(limit.min(MAX_ROUTE_BYTES), &self.route_bytes, bytes)
+    }
+
+    /// Each MQTT connection with a long search for retained messages holds a clone, so that the searches can divide their CPU time.
+    pub fn retained_searches(&self) -> &Arc<()> {
+        &self.retained_searches
     }
 
     /// The permits for the background reads of stream consumers. They bound the read-ahead that is not reserved yet.

@@ -159,6 +159,23 @@ fn a_long_search_for_retained_messages_is_divided_into_turns() {
 }
 
 #[test]
+fn the_search_for_one_filter_is_divided_into_turns_and_misses_no_topic() {
+    let node = start("");
+    let mut client = Connect::clean("c").to(&node);
+    let topic = |device: u32| format!("dev/{device:04}/{}", if device < 1990 { "state" } else { "fault" });
+    let retained = (0..2000).flat_map(|device| Publish::new(&topic(device), "m", 0).retained().bytes(5));
+    client.send(&retained.collect::<Vec<u8>>());
+    client.publish(&Publish::new("last", "m", 1).retained());
+    client.send(&[packet(0x82, &[vec![0, 1, 0], string("dev/+/fault"), vec![0]].concat()), vec![0xC0, 0]].concat());
+    client.expect(kind::SUBACK);
+    client.expect(kind::PINGRESP);
+    assert_eq!(client.arrived(), 0, "the PINGREQ is handled before the search ends");
+    assert_eq!(client.texts(10), Vec::from_iter((1990..2000).map(|device| topic(device) + " m")));
+    let mut client = client.subscribed("dev/+/state", 0);
+    assert_eq!(client.texts(1990), Vec::from_iter((0..1990).map(|device| topic(device) + " m")));
+}
+
+#[test]
 fn a_shared_message_that_is_too_large_for_one_member_goes_to_another() {
     let node = start("");
     for qos in [1, 2] {

@@ -11,6 +11,7 @@ mod unmatched;
 use std::cell::Cell;
 use std::collections::{HashMap, VecDeque};
 use std::ops::Bound;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use metadata::mqtt::{MqttOp, QueuePosition};
@@ -35,8 +36,10 @@ const LAST_DERIVED_ID: u16 = 3 << 14;
 const MAX_WINDOW: u16 = u16::MAX - LAST_DERIVED_ID;
 /// Retained messages are added to the output only while it is smaller than this.
 const RETAINED_OUTPUT_BYTES: usize = 256 * 1024;
-/// A turn starts no further search after it has examined this many retained topics, so that other connections get their turns.
-const RETAINED_SEARCH_TOPICS: usize = 10_000;
+/// Any turn may examine this many retained topics, which costs about as much as the turn itself.
+const MIN_SEARCH_TOPICS: usize = 500;
+/// The long searches of a node together examine about this many further topics before other connections get their turns.
+const SHARED_SEARCH_TOPICS: usize = 40_000;
 
 /// The queue of a delivery, and its position there.
 pub(super) type Place = (QueueId, Sequence);
@@ -55,7 +58,7 @@ struct InFlight {
 struct RetainedCursor {
     filter: Box<str>,
     options: SubscriptionOptions,
-    /// The last topic that was sent.
+    /// The last topic that was sent or skipped.
     after: Option<Box<str>>,
 }
 
@@ -100,6 +103,8 @@ pub(super) struct Outbound {
     pub(super) is_authorizing: bool,
     /// At most one cursor per subscription.
     retained: VecDeque<RetainedCursor>,
+    /// Counts the connection among the long searches, from a turn that used up its topics until one that did not.
+    long_search: Option<Arc<()>>,
     /// Exists while the replicated session has cursors.
     retained_progress: Option<Box<RetainedProgress>>,
     /// Consecutive delivery tags that are acknowledged and not settled yet.
@@ -124,6 +129,7 @@ impl Default for Outbound {
             waiting: VecDeque::new(),
             is_authorizing: false,
             retained: VecDeque::new(),
+            long_search: None,
             retained_progress: None,
             acknowledged: None,
             oversized: None,
@@ -482,9 +488,15 @@ impl Adapter<'_> {
             self.session.undefer_deliveries(delivery_cost(&delivered.message));
         }
         self.mqtt.outbound.is_authorizing &= !self.mqtt.outbound.waiting.is_empty();
-        let examined = Cell::new(0);
-        while self.mqtt.outbound.can_send_retained(self.wire) && examined.get() < RETAINED_SEARCH_TOPICS {
-            self.send_next_retained(&examined);
+        let share =
+            self.mqtt.outbound.long_search.take().map_or(0, |all| SHARED_SEARCH_TOPICS / Arc::strong_count(&all));
+        let topics_left = Cell::new(MIN_SEARCH_TOPICS + share);
+        while self.mqtt.outbound.can_send_retained(self.wire) {
+            if topics_left.get() == 0 {
+                self.mqtt.outbound.long_search = Some(Arc::clone(self.mqtt.node.alarms().retained_searches()));
+                break;
+            }
+            self.send_next_retained(&topics_left);
         }
         if self.mqtt.outbound.retained_progress.is_some() && self.advance_retained_progress() {
             self.save_retained_progress(None);
@@ -519,22 +531,34 @@ impl Adapter<'_> {
     /// Whether a new subscription may have a retained message to receive. `examined` counts the topics of this turn's searches.
     pub(super) fn may_have_retained(&self, filter: &str, examined: &Cell<usize>) -> bool {
         let (state, start) = (self.session.vhost().mqtt(), Bound::Included(topic::literal_prefix(filter).to_owned()));
-        let retained_from =
-            |start: Bound<&str>| state.retained_from(start).inspect(|_| examined.set(examined.get() + 1));
-        examined.get() >= RETAINED_SEARCH_TOPICS
-            || mqtt::search::find_matching(filter, start, retained_from, |_| true).is_some()
+        let retained_from = |start: Bound<&str>| {
+            let topics = state.retained_from(start).take(MIN_SEARCH_TOPICS - examined.get());
+            topics.inspect(|_| examined.set(examined.get() + 1))
+        };
+        mqtt::search::find_matching(filter, start, retained_from, |_| true).is_some()
+            || examined.get() == MIN_SEARCH_TOPICS
     }
 
-    fn send_next_retained(&mut self, examined: &Cell<usize>) {
+    /// Continues the first search until it finds a message, ends, or has used up `topics_left`, which must not be zero.
+    fn send_next_retained(&mut self, topics_left: &Cell<usize>) {
         let Some(RetainedCursor { filter, options, after }) = self.mqtt.outbound.retained.front_mut() else { return };
         let (prefix, now_ms, options) = (topic::literal_prefix(filter), clock::now_ms(), *options);
         let start = after.as_deref().map_or(Bound::Included(prefix), Bound::Excluded).map(str::to_owned);
         let state = self.session.vhost().mqtt();
-        let retained_from =
-            |start: Bound<&str>| state.retained_from(start).inspect(|_| examined.set(examined.get() + 1));
+        let last_examined = Cell::new("");
+        let retained_from = |start: Bound<&str>| {
+            state.retained_from(start).take(topics_left.get()).inspect(|&(name, _)| {
+                topics_left.set(topics_left.get() - 1);
+                last_examined.set(name);
+            })
+        };
         let found =
             mqtt::search::find_matching(filter, start, retained_from, |retained| retained.expires_at_ms > now_ms)
                 .map(|(name, retained)| (Box::<str>::from(name), retained.clone()));
+        if found.is_none() && topics_left.get() == 0 {
+            *after = Some(last_examined.get().into());
+            return;
+        }
         drop(state);
         let Some((topic, retained)) = found else {
             let Outbound { retained, retained_progress, .. } = &mut *self.mqtt.outbound;
