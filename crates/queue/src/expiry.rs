@@ -10,7 +10,7 @@ use crate::slot::Slot;
 use crate::{Admission, Chunk, LETTERS_IN_FLIGHT, Machine, Message, Overflow, Reason, Sequence, Stamp};
 
 /// A queue may exceed `max-length` by this many messages until its next time slice, so that a short overload leaves its size exact.
-const TOLERATED_EXCESS: u64 = 100;
+pub(crate) const TOLERATED_EXCESS: u64 = 100;
 /// Each new message allows this many drops outside the time slice. With more than one, an existing excess shrinks.
 const DROPS_PER_ENQUEUE: u64 = 2;
 
@@ -44,6 +44,13 @@ impl Machine {
     #[must_use]
     pub fn may_have_message_ttl(&self) -> bool {
         self.locations.marks().timed
+    }
+
+    /// Whether a TTL or a length limit can remove messages.
+    pub(crate) fn has_removal_rule(&self) -> bool {
+        let limit =
+            self.settings.rule(|limits| limits.max_length.or(limits.max_length_bytes).or(limits.message_ttl_ms));
+        limit.is_some() || self.may_have_message_ttl()
     }
 
     /// Whether a stored message must be read to know when it expires.

@@ -77,6 +77,9 @@ pub trait Admission {
         false
     }
 
+    /// A consumer has ended, or could not be attached. It receives no further delivery.
+    fn consumer_ended(&mut self, _consumer: ConsumerId) {}
+
     /// Why a connection releases its consumers and deliveries.
     fn departure(&self, _connection: u64) -> Departure {
         Departure::Client

@@ -6,6 +6,7 @@ use std::iter;
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 
+use self::lag::Lag;
 use self::service::OP_ALLOWANCE;
 use crate::early::Aliases;
 use crate::host::{Context, Slice};
@@ -14,6 +15,7 @@ use crate::{
     Outcome, QueueId, Release, Reply, Stamp, Token,
 };
 
+mod lag;
 mod logged;
 mod service;
 mod usage;
@@ -37,6 +39,7 @@ pub struct Shard {
     in_turn: Vec<QueueId>,
     /// Queues that continue in the next turn. An existing queue is here exactly if its entry `is_paused`.
     paused: Vec<QueueId>,
+    lag: Lag,
     /// Includes all durable queues whose journal is not empty, some more than once.
     journaled: Vec<QueueId>,
     work: Work,
@@ -340,6 +343,9 @@ impl Shard {
             }
         };
         if !self.look_after(queue, admission, effects) {
+            if let Op::Attach { consumer, .. } | Op::Detach { consumer, .. } = op {
+                admission.consumer_ended(consumer);
+            }
             return answer(token, Reply::Gone, effects);
         }
         let (now, latest) = (self.work.now, self.work.latest());
@@ -412,12 +418,16 @@ impl Shard {
                 let attached = machine.attach(consumer, spec);
                 machine.used(latest);
                 let reply = attached.map_or(Reply::InUse, |arrival| Reply::Attached { arrival });
+                if matches!(reply, Reply::InUse) {
+                    cx.host.consumer_ended(consumer);
+                }
                 answer(token, reply, effects);
                 self.mark(queue);
             }
             Op::Detach { consumer, requeue, .. } => {
                 let outcome = if departure == Departure::Client { Outcome::Fail } else { Outcome::Requeue };
                 let was_consumer = machine.detach_with(consumer, requeue.then_some(outcome));
+                cx.host.consumer_ended(consumer);
                 machine.used(latest);
                 let is_unused = was_consumer && machine.settings().auto_delete && machine.counts().consumers == 0;
                 if is_unused && (departure == Departure::Client || !machine.settings().durable) {
@@ -494,6 +504,7 @@ impl Shard {
             if let Some(deadline) = entry.timer {
                 self.timers.remove(&(deadline, queue));
             }
+            self.lag.remove(queue);
             self.cached_bodies -= entry.counted_bodies;
             self.work.letter_bytes -= entry.machine.take_letter_bytes();
             if let Some(ended) = &mut self.ended {

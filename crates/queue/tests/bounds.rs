@@ -313,6 +313,47 @@ fn a_length_limit_keeps_up_with_more_enqueues_than_a_time_slice_can_read() {
 }
 
 #[test]
+fn a_queue_lags_until_it_has_removed_as_many_messages_as_were_added() {
+    for (message_ttl_ms, max_length_bytes) in [(Some(0), None), (None, Some(8000))] {
+        let limits = QueueLimits { message_ttl_ms, max_length_bytes, ..QueueLimits::default() };
+        let mut leader = Leader::new(limits, Host::default(), 5000, 1);
+        leader.turn();
+        assert!(leader.shard.has_unfinished_work() && !leader.shard.lags(QUEUE), "a backlog alone is no lag");
+        for number in 0..1000 {
+            let LoadedMessage { message, stamp, .. } = leader.host.message(number.into());
+            let chunk = Chunk {
+                count: 1,
+                bytes: 12,
+                body_bytes: 8,
+                file: 2,
+                offset: number * 64,
+                length: 50,
+                ..Chunk::default()
+            };
+            let committed = CommittedMessage {
+                targets: &[QUEUE],
+                message,
+                stamp,
+                chunk,
+                may_cache: false,
+                may_deliver: true,
+                origin: (0, 0, 0),
+            };
+            leader.shard.enqueue_logged(committed, &mut leader.host, &mut Vec::new());
+        }
+        assert!(leader.shard.lags(QUEUE) && !leader.shard.lags(OTHER));
+        while leader.shard.lags(QUEUE) {
+            assert!(leader.shard.has_unfinished_work());
+            leader.turn();
+        }
+        let ready = leader.figures().counts.ready;
+        assert!((4500..=5100).contains(&ready), "{ready} messages are ready");
+        leader.finish();
+        assert!(!leader.shard.may_lag());
+    }
+}
+
+#[test]
 fn a_large_requeue_proceeds_in_steps_and_keeps_the_order() {
     let mut leader = Leader::new(QueueLimits::default(), Host::default(), MESSAGES, 100);
     leader.consume(QUEUE, 0);

@@ -101,6 +101,7 @@ impl Shard {
     pub fn set_now(&mut self, now_ms: u64) {
         self.work.now = self.work.now.max(now_ms);
         self.work.slice = Slice::default();
+        self.lag.begin_turn();
         self.oldest_cached_ms.get_or_insert(self.work.now);
         if !self.paused.is_empty() {
             // They are served after the queues with new work. The one that used up the last slice comes last.
@@ -134,7 +135,7 @@ impl Shard {
     /// When the shard needs its next turn if no op arrives.
     #[must_use]
     pub fn next_timer(&self) -> Option<u64> {
-        if self.has_unfinished_work() {
+        if self.has_unfinished_work() || self.lag.has_caught_up {
             return Some(self.work.now);
         }
         self.timers.first().map(|&(deadline, _)| deadline)
@@ -147,7 +148,8 @@ impl Shard {
                 let Some(entry) = self.queues.get_mut(&queue) else { continue };
                 entry.dirty = false;
                 let durable = entry.machine.settings().durable;
-                if self.service(queue, 0, admission, effects) == Served::InTurn
+                let allowance = self.lag.allowance(&entry.machine);
+                if self.service(queue, allowance, admission, effects) == Served::InTurn
                     && let Some(entry) = self.queues.get_mut(&queue)
                 {
                     entry.mark_dirty(queue, &mut self.in_turn);
@@ -225,6 +227,9 @@ impl Shard {
             && machine.consumers.next().is_some();
         if is_finished && !is_delivering {
             machine.end_turn();
+        }
+        if result != Ok(true) {
+            self.lag.update(machine, result == Err(Pause::SliceOver));
         }
         let deadline = (is_finished && result.is_ok()).then(|| machine.deadline());
         let is_unreadable = entry.is_unreadable;

@@ -19,6 +19,8 @@ use crate::context::ShardContext;
 
 /// The window positions that a connection may keep beyond twice the number of its consumers. The surplus belongs to ended consumers.
 const SPARE_POSITIONS: usize = 16;
+/// A larger event buffer is freed after its turn. An idle connection would otherwise keep one in each shard that it has used.
+const KEPT_EVENTS: usize = 16;
 
 /// The connections that a shard serves.
 pub(crate) struct ShardConnections {
@@ -41,6 +43,8 @@ struct Client {
     handle: Arc<ConnectionHandle>,
     /// The events of this turn.
     outgoing: Vec<Event>,
+    /// The number of events in its last turn, as an estimate for the next.
+    expected_events: usize,
     /// The link credit or shared prefetch of consumers.
     shares: FxHashMap<u32, Share>,
     /// By consumer, the position in the delivery window at which its last delivery ended. A missing entry counts as zero.
@@ -51,7 +55,14 @@ struct Client {
 
 impl Client {
     fn new(handle: Arc<ConnectionHandle>, remote: Option<Box<Remote>>) -> Self {
-        Self { handle, outgoing: Vec::new(), shares: FxHashMap::default(), window_ends: FxHashMap::default(), remote }
+        Self {
+            handle,
+            outgoing: Vec::new(),
+            expected_events: 0,
+            shares: FxHashMap::default(),
+            window_ends: FxHashMap::default(),
+            remote,
+        }
     }
 
     /// The position of a consumer's next delivery.
@@ -133,6 +144,13 @@ impl Admission for ShardConnections {
 
     fn extend_spilled(&mut self, file: u64, messages: &[SpilledMessage<'_>]) -> bool {
         self.disk.extend_spilled(file, messages)
+    }
+
+    fn consumer_ended(&mut self, consumer: ConsumerId) {
+        if let Some(client) = self.connections.get_mut(&consumer.connection) {
+            client.shares.remove(&consumer.local);
+        }
+        self.set_remote_consumer(consumer, None);
     }
 
     fn departure(&self, connection: u64) -> Departure {
@@ -309,10 +327,7 @@ impl ShardConnections {
                 Effect::DeadLetter(letter) => context.emit_dead_letter(shard, *letter),
                 Effect::Reply { connection, token, reply } => self.send(connection, Event::Reply { token, reply }),
                 Effect::CancelConsumer { consumer } => {
-                    if let Some(client) = self.connections.get_mut(&consumer.connection) {
-                        client.shares.remove(&consumer.local);
-                    }
-                    self.set_remote_consumer(consumer, None);
+                    self.consumer_ended(consumer);
                     self.send(consumer.connection, Event::Cancelled { consumer: consumer.local });
                 }
                 Effect::Activity { consumer: ConsumerId { connection, local }, is_active, ready } => {
@@ -340,6 +355,7 @@ impl ShardConnections {
         }
         if client.outgoing.is_empty() {
             self.touched.push(connection);
+            client.outgoing.reserve(client.expected_events);
         }
         client.outgoing.push(event);
     }
@@ -356,12 +372,52 @@ impl ShardConnections {
     pub(crate) fn flush_local(&mut self) {
         for connection in self.touched.drain(..) {
             if let Some(client) = self.connections.get_mut(&connection) {
+                client.expected_events = client.outgoing.len();
                 if self.is_inline {
                     client.handle.serve_now(&mut client.outgoing);
                 } else {
                     client.handle.mailbox.send_all(&mut client.outgoing);
                 }
+                if client.outgoing.capacity() > KEPT_EVENTS {
+                    client.outgoing.shrink_to_fit();
+                }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use inboxes::LinkCredit;
+
+    use super::*;
+    use crate::test_support::{CONNECTION, CONSUMER, QUEUE, batch, consume};
+
+    fn registered() -> ShardConnections {
+        let mut connections = ShardConnections::new(Disk::Remote);
+        connections.register(ConnectionHandle::new(ConnectionId(CONNECTION)));
+        connections
+    }
+
+    #[test]
+    fn the_credit_of_a_consumer_is_freed_when_it_ends_or_is_refused() {
+        let create = Op::Create { queue: QUEUE, settings: queue::Settings::default() };
+        let detach = Op::Detach { queue: QUEUE, consumer: CONSUMER, requeue: false, token: None };
+        for ops in [vec![consume()], vec![create, consume(), detach]] {
+            let (mut connections, credit) = (registered(), Arc::new(LinkCredit::default()));
+            connections.limit(CONSUMER, Share { limit: Limit::Link(Arc::clone(&credit)), no_ack: false });
+            Shard::new().apply(batch(1, ops), &mut connections, &mut Vec::new());
+            assert_eq!(Arc::strong_count(&credit), 1);
+        }
+    }
+
+    #[test]
+    fn a_burst_of_events_leaves_no_large_buffer() {
+        let mut connections = registered();
+        for _ in 0..2 {
+            (0..500).for_each(|_| connections.send(CONNECTION, Event::WindowOpen));
+            connections.flush_local();
+        }
+        assert!(connections.connections[&CONNECTION].outgoing.capacity() <= KEPT_EVENTS);
     }
 }

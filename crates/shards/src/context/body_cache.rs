@@ -25,6 +25,8 @@ const STEP_INTERVAL: Duration = Duration::from_millis(10);
 /// A body stays for at least this many milliseconds. Under any budget, a read then serves many deliveries, and a consumer that keeps
 /// up causes no disk access.
 const MIN_AGE_MS: u64 = 50;
+/// The most steps that an internal publisher waits for. It must make progress although nothing can be spilled.
+const MAX_AWAITED_STEPS: usize = 100;
 /// The least time between two requests to shrink, in milliseconds. Each one visits every queue.
 const SHRINK_INTERVAL_MS: u64 = 1000;
 
@@ -127,6 +129,17 @@ impl BodyCache {
     fn must_evict(&self) -> bool {
         self.bodies.load(Ordering::Relaxed) > 0
             && self.used_bytes() > self.budget_bytes.load(Ordering::Relaxed) / 8 * EVICT_ABOVE_EIGHTHS
+    }
+
+    /// Waits, for a limited time, while the queue entries alone exceed the budget. No alarm blocks the node's own publishers, so they call
+    /// this between the steps of a fan-out.
+    pub async fn await_eviction(&self) {
+        for _ in 0..MAX_AWAITED_STEPS {
+            if self.bodies.load(Ordering::Relaxed) * ENTRY_BYTES <= self.budget_bytes.load(Ordering::Relaxed) {
+                return;
+            }
+            tokio::time::sleep(STEP_INTERVAL).await;
+        }
     }
 
     /// Evicts a shard's bodies that are older than the cutoff, for one time slice. Returns whether the shard needs another turn.

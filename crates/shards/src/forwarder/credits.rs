@@ -27,6 +27,8 @@ pub(crate) struct Credits {
     consumers: BTreeMap<ConsumerId, Consumer>,
     /// The consumers of closed connections, each with the number of the first batch after its connection's last one. These ascend.
     closed: VecDeque<(u64, ConsumerId)>,
+    /// The length of `consumers` after it was last pruned.
+    pruned_len: usize,
 }
 
 struct Consumer {
@@ -41,6 +43,13 @@ struct Consumer {
 
 impl Credits {
     pub(crate) fn add(&mut self, consumer: ConsumerId, share: &Share) {
+        if self.consumers.len() > 2 * self.pruned_len {
+            // A leader on this node does not report the links that it refuses or cancels. Nothing else refers to their credit.
+            let has_ended =
+                |it: &Consumer| matches!(&it.share.limit, Limit::Link(credit) if Arc::strong_count(credit) == 1);
+            self.consumers.retain(|_, consumer| consumer.is_closed || !has_ended(consumer));
+            self.pruned_len = self.consumers.len();
+        }
         self.consumers
             .insert(consumer, Consumer { share: share.clone(), received: None, granted: 0, is_closed: false });
     }

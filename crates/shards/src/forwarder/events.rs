@@ -5,7 +5,7 @@ use std::ops::Bound;
 
 use cluster::MemberId;
 use inboxes::{ConnectionHandle, Event, Limit, Request, Waiter};
-use queue::{Batch, ConsumerId, Delivery, Op, Outcome, QueueId, Reply};
+use queue::{Admission, Batch, ConsumerId, Delivery, Op, Outcome, QueueId, Reply};
 
 use super::credits::of_connection;
 use super::{Forwarder, PendingRequest, Probe, Transport, Unreported};
@@ -62,6 +62,15 @@ impl Forwarder {
             match event {
                 Event::BatchDone { number, .. } => {
                     if let Some(batch) = self.done(number) {
+                        for op in &batch.ops {
+                            if let Op::Detach { consumer, requeue, .. } = *op {
+                                if requeue {
+                                    // The leader has requeued the deliveries that were in flight.
+                                    self.remove_surplus(consumer);
+                                }
+                                self.forget_limit(consumer, connections);
+                            }
+                        }
                         let (shard, number) = (self.shard, batch.number);
                         connections.send(batch.connection, Event::BatchDone { shard, number });
                     }
@@ -77,6 +86,9 @@ impl Forwarder {
                     if let Some((_, request)) = self.requests.remove(&(connection, token)) {
                         self.apply_reply(request, &reply);
                         match request {
+                            PendingRequest::Attach(consumer, ..) if !matches!(reply, Reply::Attached { .. }) => {
+                                self.forget_limit(consumer, connections);
+                            }
                             PendingRequest::Attach(..) => self.consumer_attached(connection, connections, transport),
                             PendingRequest::Detach(consumer, _, false) => self.requeue_late(consumer, connections),
                             _ => {}
@@ -104,7 +116,7 @@ impl Forwarder {
                     if self.credits.limiter(id).is_some() {
                         self.requeue_late(id, connections);
                     }
-                    self.credits.remove(id);
+                    self.forget_limit(id, connections);
                     // Its unsettled deliveries stay with its channel.
                     let ended = self.held.extract_if((id, QueueId(0))..=(id, QueueId(u64::MAX)), |_, held| {
                         held.spec = None;
@@ -122,6 +134,14 @@ impl Forwarder {
         }
         if !renewals.is_empty() {
             self.submit_internal(renewals);
+        }
+    }
+
+    /// Forgets the link credit or shared prefetch of a consumer that the leader has ended. Its surplus deliveries still need it.
+    fn forget_limit(&mut self, consumer: ConsumerId, connections: &mut ShardConnections) {
+        self.credits.remove(consumer);
+        if !self.surplus.contains_key(&consumer) {
+            connections.consumer_ended(consumer);
         }
     }
 

@@ -146,7 +146,7 @@ impl Leader {
         }
     }
 
-    /// Runs the commands of a batch from the op `first` on. Returns the index of an op that has to wait for a commit.
+    /// Runs the commands of a batch from the op `first` on. Returns the index of an op that has to wait for a commit or a lagging queue.
     fn run_commands(
         &mut self,
         from: Option<MemberId>,
@@ -159,6 +159,12 @@ impl Leader {
         let is_connected = cx.connections.has(connection);
         for (index, op) in batch.ops.iter().enumerate().skip(first) {
             match op {
+                // The publisher slows down until the queue's removals have caught up.
+                Op::Enqueue(enqueue)
+                    if cx.queues.may_lag() && enqueue.targets.as_slice().iter().any(|queue| cx.queues.lags(*queue)) =>
+                {
+                    return Some(index);
+                }
                 Op::Enqueue(_) | Op::Settle { .. } | Op::Annotate { .. } | Op::Restore { .. } | Op::Identify(_) => {}
                 // No client would ever settle the deliveries.
                 Op::Attach { .. } | Op::Get { .. } | Op::Pick { .. } if !is_connected => {}

@@ -1,6 +1,7 @@
 //! An in-memory shard of this node. It applies batches directly, without a log.
 
 mod held_inputs;
+mod throttle;
 
 use std::sync::Arc;
 
@@ -11,6 +12,7 @@ use queue::{Batch, Effect, Look, Op, QueueId, Seen, Sequence, Shard};
 use runtime::{AbortOnPanic, Mailbox, TurnLoad, clock};
 
 use self::held_inputs::HeldInputs;
+use self::throttle::Throttle;
 use crate::connections::{Disk, ShardConnections, sessions};
 use crate::context::ShardContext;
 use crate::environment::NodeEnvironment;
@@ -29,6 +31,7 @@ pub(crate) struct MemoryShard {
     connections: ShardConnections,
     inputs: Vec<ShardInput>,
     effects: Vec<Effect>,
+    throttle: Throttle,
     /// `None` on a single node, whose settings are always current.
     held: Option<HeldInputs>,
     /// The deadline for which the task is sleeping. A turn on another thread wakes the task if it needs an earlier one.
@@ -45,6 +48,7 @@ impl MemoryShard {
             connections: ShardConnections::new(Disk::Spill(spill, Arc::clone(context.memory()))),
             inputs: Vec::new(),
             effects: Vec::new(),
+            throttle: Throttle::default(),
             held: context.peers().has_links().then(HeldInputs::default),
             wakes_at_ms: None,
         }
@@ -85,8 +89,9 @@ impl MemoryShard {
         if self.held.as_mut().is_some_and(|held| !held.admit_ops(&mut batch.ops, &env, &mut self.queues)) {
             return mailbox.send(ShardInput::Client(ClientInput::Batch(batch)));
         }
-        self.queues.apply(batch, &mut self.connections, &mut self.effects);
+        self.throttle.apply(&mut self.queues, batch, &mut self.connections, &mut self.effects);
         self.queues.deliver(&mut self.connections, &mut self.effects);
+        self.throttle.release_due(&self.queues, &mut self.effects);
         self.dispatch(context);
         self.report_usage(context);
         let timer = self.queues.next_timer();
@@ -105,7 +110,7 @@ impl MemoryShard {
         for input in inputs.drain(..) {
             match input {
                 ShardInput::Client(ClientInput::Batch(batch)) => {
-                    self.queues.apply(batch, &mut self.connections, &mut self.effects)
+                    self.throttle.apply(&mut self.queues, batch, &mut self.connections, &mut self.effects)
                 }
                 ShardInput::Client(ClientInput::Ops(ops)) => {
                     // No connection has the ID 0, so replies are dropped.
@@ -123,6 +128,8 @@ impl MemoryShard {
                 ShardInput::Leader(LeaderInput::Forwarded { from, session, request }) => {
                     if matches!(request, Request::Hello { .. } | Request::Ended { .. }) {
                         // Earlier effects belong to the session or connection that ends here.
+                        let ends = |id| !matches!(request, Request::Ended { connection } if connection != id);
+                        self.throttle.release(ends, &mut self.effects);
                         self.dispatch(context);
                     }
                     self.receive(from, session, request);
@@ -157,6 +164,7 @@ impl MemoryShard {
         if may_serve {
             self.queues.deliver(&mut self.connections, &mut self.effects);
         }
+        self.throttle.release_due(&self.queues, &mut self.effects);
         self.dispatch(context);
     }
 
@@ -172,7 +180,7 @@ impl MemoryShard {
             forwarded.batch.ops.retain(|op| !matches!(op, Op::Configure { .. }));
             connections.sessions.reject_lost(&forwarded, |queue| queues.queue(queue).is_some());
             connections.disk.count(&mut forwarded.batch);
-            queues.apply(forwarded.batch, connections, effects);
+            self.throttle.apply(queues, forwarded.batch, connections, effects);
         }
     }
 

@@ -140,6 +140,11 @@ impl RouteCache {
         (entry.versions == versions && *entry.envelope == *envelope).then_some(&entry.route)
     }
 
+    /// The total number of queues in the cached routes.
+    pub fn queue_count(&self) -> u64 {
+        self.entries.iter().flatten().map(|entry| entry.route.copies).sum()
+    }
+
     /// Caches the route of an envelope.
     pub fn put(&mut self, envelope: &[u8], versions: Versions, route: Arc<Route>) {
         if self.entries.is_empty() {
