@@ -16,6 +16,8 @@ use crate::delayed_message::{self, HeldBack};
 const TARGET_SHIFT: u32 = 16;
 /// Stands for all delayed exchanges among a message's targets. No queue has this ID.
 const DELAYED_EXCHANGES: QueueId = QueueId(0);
+/// The queue entries of one step of a fan-out. A client connection can have as many in flight.
+const STEP_ENTRIES: usize = 32 * 1024;
 
 /// A message that is to be routed.
 #[derive(Clone, Copy, Debug)]
@@ -57,6 +59,8 @@ pub struct Outlet {
     skips_delayed: bool,
     /// An earlier attempt has added the next message to the recent history exchanges on its route.
     skips_histories: bool,
+    /// The queue entries of the current step, beyond one per message.
+    step_entries: usize,
 }
 
 impl Outlet {
@@ -69,6 +73,7 @@ impl Outlet {
             targets: None,
             skips_delayed: false,
             skips_histories: false,
+            step_entries: 0,
             shards: Arc::clone(shards),
         }
     }
@@ -117,6 +122,7 @@ impl Outlet {
         if self.shards.body_cache().is_any_disk_short() && copies() > 1 {
             return Reached::Postponed;
         }
+        self.step_entries += targets.len().saturating_sub(1);
         let histories = Route::found(&self.routes, version, self.shards.table());
         self.keys = self.routes.take_claims().into_iter().map(Claim::keep).collect();
         if let Some(named) = self.targets.as_mut().filter(|_| !delayed.is_empty()) {
@@ -150,6 +156,17 @@ impl Outlet {
             self.staging.enqueue_shared(&route, &message, envelope_bytes, properties_bytes, name);
         }
         Reached::Queues
+    }
+
+    /// Whether the messages since [`Self::end_step`] have filled a step. The caller then flushes them and ends the step.
+    pub fn is_step_full(&self) -> bool {
+        self.step_entries >= STEP_ENTRIES
+    }
+
+    /// Begins the next step of a fan-out when eviction has caught up.
+    pub async fn end_step(&mut self) {
+        self.step_entries = 0;
+        self.shards.body_cache().await_eviction().await;
     }
 
     /// Sets whether each queue reports its rejection of the next message under a name of its own, so that a retry can skip the others.

@@ -31,6 +31,8 @@ use crate::outlet::{Outgoing, Outlet, Reached};
 const TURN_LETTERS: usize = 256;
 /// Bytes that are on their way to targets at a time. Beyond that letters wait in their queues' memory.
 const IN_FLIGHT_BYTES: usize = 16 * 1024 * 1024;
+/// The steps of a fan-out that are in flight at a time. With two, the shards apply one while the next is routed.
+const IN_FLIGHT_STEPS: usize = 2;
 
 /// A letter on its way.
 #[derive(Debug)]
@@ -75,6 +77,8 @@ pub struct DeadLetterPublisher {
     /// What was published in each turn. A letter's place in it, from 1, is its name in its batches.
     sent: FxHashMap<u64, Vec<Sent>>,
     in_flight_bytes: usize,
+    /// The unfinished turns that have ended a step of a fan-out.
+    step_turns: Vec<u64>,
     /// Letters wait for current metadata. A stale route could miss their target and drop them.
     lease: LeaseCheck,
 }
@@ -93,6 +97,7 @@ impl DeadLetterPublisher {
             turns: Turns::default(),
             sent: FxHashMap::default(),
             in_flight_bytes: 0,
+            step_turns: Vec::new(),
             lease: LeaseCheck::default(),
         }
     }
@@ -106,12 +111,14 @@ impl DeadLetterPublisher {
             for event in events.drain(..) {
                 self.event(event);
             }
-            if !self.waiting.is_empty()
+            while !self.waiting.is_empty()
                 && self.in_flight_bytes < IN_FLIGHT_BYTES
+                && self.step_turns.len() < IN_FLIGHT_STEPS
                 && self.lease.is_current(self.shards.metadata())
             {
-                while !self.waiting.is_empty() && self.in_flight_bytes < IN_FLIGHT_BYTES {
-                    self.turn();
+                self.turn();
+                if self.outlet.is_step_full() {
+                    self.outlet.end_step().await;
                 }
             }
             tokio::task::yield_now().await;
@@ -141,6 +148,7 @@ impl DeadLetterPublisher {
         let is_exhausted = shards.body_cache().is_exhausted();
         while sent.len() < TURN_LETTERS
             && bytes < IN_FLIGHT_BYTES
+            && !self.outlet.is_step_full()
             && let Some(due) = self.waiting.pop_front()
         {
             bytes += due.letter.message.len();
@@ -180,6 +188,11 @@ impl DeadLetterPublisher {
             let kind = record.delays.is_none().then_some(record.kind);
             let (keys, targets) = (std::mem::take(&mut self.outlet.keys), self.outlet.take_targets());
             sent.push(Sent { kind, due, is_at_least_once, is_incomplete, is_moved, keys, targets });
+        }
+        if let Some(last) = sent.last().filter(|_| self.outlet.is_step_full()) {
+            self.step_turns.push(turn);
+            // The letters of other queues go first. The sort is stable, so each queue keeps its order.
+            self.waiting.make_contiguous().sort_by_key(|due| due.letter.queue == last.due.letter.queue);
         }
         self.sent.insert(turn, sent);
         let mut batches = Vec::new();
@@ -255,6 +268,7 @@ impl DeadLetterPublisher {
 
     /// All that was published in a turn is where it was to go, or was refused.
     fn arrived(&mut self, turn: u64, refused: &FxHashSet<u64>) {
+        self.step_turns.retain(|unfinished| *unfinished != turn);
         let mut done: BTreeMap<(ShardSlot, QueueId), Intervals> = BTreeMap::new();
         let mut failed: BTreeMap<ShardSlot, Vec<FailedLetter>> = BTreeMap::new();
         for (name, sent) in (1..).zip(self.sent.remove(&turn).unwrap_or_default()) {

@@ -128,16 +128,21 @@ impl Mover {
         vhost: &Vhost,
         parcels: &[Parcel<'_>],
     ) -> Result<Vec<Result<(), &'static str>>, String> {
-        let mut outcomes = vec![Ok(()); parcels.len()];
+        let (mut outcomes, mut refused) = (vec![Ok(()); parcels.len()], Vec::<u64>::new());
         let mut keys: Vec<Vec<Kept>> = Vec::with_capacity(parcels.len());
         for (name, (parcel, outcome)) in (1..).zip(parcels.iter().zip(&mut outcomes)) {
             if self.send(vhost, parcel, name) != Reached::Queues {
                 *outcome = Err("the message is unroutable: no binding matches its routing key");
             }
             keys.push(std::mem::take(&mut self.outlet.keys));
+            if self.outlet.is_step_full() {
+                let turn = self.flush(false);
+                refused.extend(self.finished(turn).await?);
+                self.outlet.end_step().await;
+            }
         }
         let turn = self.flush(false);
-        let refused = self.finished(turn).await?;
+        refused.extend(self.finished(turn).await?);
         for (name, (keys, outcome)) in (1..).zip(keys.into_iter().zip(&mut outcomes)) {
             let is_refused = refused.contains(&name);
             self.outlet.look_after_keys(keys, Some(vhost), is_refused);
