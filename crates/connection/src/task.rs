@@ -43,8 +43,8 @@ const LARGE_FRAME_BYTES: usize = pool::READ_BYTES / 2;
 const LOOKAHEAD_BYTES: usize = 1024;
 /// The polls after which a connection counts as long-lived. A client that connects, declares, publishes and leaves needs fewer.
 const BRIEF_POLLS: u32 = 32;
-/// An event buffer that has grown beyond this capacity is freed.
-const KEEP_EVENTS: usize = 1024;
+/// An event buffer that has grown beyond this capacity is freed. A connection without heartbeats has no tick that would free it.
+const KEEP_EVENTS: usize = 16;
 /// The shortest interval of the timer.
 const MIN_TICK: Duration = Duration::from_millis(10);
 

@@ -16,6 +16,7 @@ mod authorization;
 mod blocked_clients;
 mod body_cache;
 mod boundary_values;
+mod bounded_state;
 mod browsing;
 mod command_line;
 mod config_reload;

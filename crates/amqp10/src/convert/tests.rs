@@ -291,3 +291,16 @@ proptest::proptest! {
         proptest::prop_assert_eq!(Message::decode(&again).expect("a message").bare, &sections.0[..]);
     }
 }
+
+#[test]
+fn the_scratch_buffer_does_not_keep_a_large_message_allocated() {
+    let data = vec![7; 50_000];
+    let (properties, body) = kept(
+        &Sections::default().value(section::DATA, Value::Binary(&data)).value(section::DATA, Value::Binary(&data)),
+    );
+    let (properties, mut scratch) = (Properties::from_raw_trusted(&properties), BytesMut::new());
+    let message =
+        Outgoing { exchange: "", routing_key: "", properties, body: &body, redelivered: false, acquired: 0, failed: 0 };
+    drop(to_client(&message, &mut scratch));
+    assert!(!scratch.try_reclaim(data.len()));
+}

@@ -78,8 +78,18 @@ impl Payload {
     }
 }
 
-/// Encodes a message. `scratch` is where small things are written; it is lent by the caller so that it can be used again.
+/// Encodes a message. `scratch` is a buffer that consecutive calls reuse.
 pub fn to_client(message: &Outgoing<'_>, scratch: &mut BytesMut) -> Payload {
+    /// A larger buffer is not reused, because an idle connection would keep it allocated.
+    const MAX_SCRATCH_BYTES: usize = 4096;
+    let payload = encode_sections(message, scratch);
+    if payload.head.len() + payload.tail.len() > MAX_SCRATCH_BYTES {
+        *scratch = BytesMut::new();
+    }
+    payload
+}
+
+fn encode_sections(message: &Outgoing<'_>, scratch: &mut BytesMut) -> Payload {
     let properties = message.properties;
     let headers = properties.headers().unwrap_or_default();
     let kept = properties.sections().and_then(Kept::decode);

@@ -68,6 +68,8 @@ pub struct Session {
     ended: BTreeSet<u32>,
     /// What waits for the client's window.
     waiting: VecDeque<outgoing::Waiting>,
+    /// The requests since `waiting` was last empty or a waiting message was completed.
+    waiting_responses: u32,
 }
 
 impl Session {
@@ -89,6 +91,7 @@ impl Session {
             outgoing: BTreeMap::new(),
             ended: BTreeSet::new(),
             waiting: VecDeque::new(),
+            waiting_responses: 0,
         }
     }
 

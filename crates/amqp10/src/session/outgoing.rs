@@ -9,6 +9,11 @@ use crate::error::{Condition, Error, Fault};
 use crate::performative::LinkFlow;
 use crate::transfer::{self, HEAD_BYTES, Head};
 
+/// The most responses that wait behind one message. No credit bounds them, and the connection must be read for its window to open.
+const MAX_WAITING_RESPONSES: u32 = 10_000;
+/// The capacity that remains when nothing waits.
+const KEPT_WAITING: usize = 16;
+
 /// A link on which the server sends.
 #[derive(Debug)]
 pub(super) struct Outgoing {
@@ -103,6 +108,20 @@ impl Session {
         }
     }
 
+    /// Counts a drain, an echo or a management request. Its response follows the messages that wait for the client's window.
+    ///
+    /// # Errors
+    /// Too many responses wait, and the session ends.
+    pub fn admit_request(&mut self) -> Result<(), Fault> {
+        let is_stalled = !self.waiting.is_empty() && self.is_remote_window_closed();
+        self.waiting_responses = if is_stalled { self.waiting_responses + 1 } else { 0 };
+        if self.waiting_responses > MAX_WAITING_RESPONSES {
+            let text = format!("{MAX_WAITING_RESPONSES} responses wait for the session's incoming window");
+            return Err(Fault::Session(Error::new(Condition::ResourceLimitExceeded, text)));
+        }
+        Ok(())
+    }
+
     /// Whether the next message must wait for the client's incoming window.
     #[must_use]
     pub fn is_remote_window_closed(&self) -> bool {
@@ -156,9 +175,11 @@ impl Session {
                         return cost;
                     }
                     cost += parcel.cost;
+                    self.waiting_responses = 0;
                 }
             }
         }
+        self.waiting.shrink_to(KEPT_WAITING);
         cost
     }
 

@@ -25,6 +25,9 @@ impl Adapter<'_> {
     pub(super) fn flow(&mut self, number: u16, flow: &Flow) -> Result<(), Failure> {
         let endpoint = self.endpoint(number);
         if let Some(credit) = endpoint.machine.flow(flow)? {
+            if credit.drain || credit.echo {
+                endpoint.machine.admit_request()?;
+            }
             endpoint.machine.set_limit(credit.handle, credit.limit);
             match endpoint.links.get(&credit.handle) {
                 Some(&Link::Receiver { consumer, credit: ref shared, activity, .. }) => {

@@ -76,6 +76,7 @@ impl Adapter<'_> {
             let text = "insufficient credit (0) for management link from RabbitMQ to client";
             return Err(end(Condition::PreconditionFailed, text));
         }
+        endpoint.machine.admit_request()?;
         let message = Message::decode_request(&arrived.message)
             .map_err(|error| end(Condition::DecodeError, &error.to_string()))?;
         let mut id = BytesMut::new();

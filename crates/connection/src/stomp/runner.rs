@@ -14,6 +14,8 @@ use crate::protocol::Phase;
 
 /// The most `/queue/` destinations that a connection remembers before it forgets those that were deleted.
 const PRUNE_DECLARED_FROM: usize = 1024;
+/// The capacity that remains when all steps have run. A commit adds a step for each frame of its transaction.
+const KEPT_STEPS: usize = 16;
 
 /// The state of a step after it has run.
 enum Progress {
@@ -49,6 +51,9 @@ pub(super) fn advance(cx: &mut Context<'_>) -> bool {
         }
         cx.session.end_request();
         has_run = true;
+    }
+    if cx.state.steps.is_empty() {
+        cx.state.steps.shrink_to(KEPT_STEPS);
     }
     has_run
 }

@@ -95,6 +95,17 @@ impl PublishCounters {
         self.exchanges.entries()
     }
 
+    /// The total number of queues in the counts by exchange and queue.
+    pub(super) fn queue_count(&self) -> u64 {
+        self.pairs.len() as u64 + self.routes.iter().map(|(_, route, _)| route.copies).sum::<u64>()
+    }
+
+    /// Removes the counts by exchange and queue.
+    pub(super) fn take_by_exchange_and_queue(&mut self) -> ByExchangeAndQueue {
+        self.routes.drain(..).for_each(|routed| expand(&mut self.pairs, &routed));
+        std::mem::take(&mut self.pairs)
+    }
+
     pub(super) fn by_exchange_and_queue(&self) -> ByExchangeAndQueue {
         let mut pairs = self.pairs.clone();
         self.routes.iter().for_each(|routed| expand(&mut pairs, routed));

@@ -19,6 +19,7 @@ use dead_letter::death::DEATHS;
 use dead_letter::delayed_message::HeldBack;
 use inboxes::ChannelDescription;
 use metadata::{Counted, Sizes};
+use node::Reservation;
 use queue::{Message, Op, PublishIdentity};
 use rustc_hash::FxHashMap;
 use shards::{PUBLISH_NUMBER_BITS, Record, Route, Turn};
@@ -40,6 +41,11 @@ use crate::permissions::Permissions;
 use crate::record::{Parts, set_properties, split};
 use crate::request::{KeyAlias, PublishOptions};
 use crate::{direct_reply, trace};
+
+/// A connection may keep routes to this many queues outside the node's budget.
+const UNRESERVED_ROUTE_QUEUES: u64 = 64;
+/// The memory of one queue in a route or a counter, including its copy in a listing.
+const ROUTE_QUEUE_BYTES: u64 = 64;
 
 #[derive(Debug)]
 struct Channel {
@@ -64,6 +70,8 @@ struct KeyInFlight {
 pub(crate) struct Publishing {
     channels: FxHashMap<u16, Box<Channel>>,
     router: Router,
+    /// Covers the wide routes in `router` and in the counters of the channels.
+    route_memory: Option<Reservation>,
     /// The channels that have publishes to confirm in this turn, each once.
     confirming: Vec<u16>,
     /// The turns that have publishes to confirm, with their start times.
@@ -80,6 +88,7 @@ impl Publishing {
         Self {
             channels: FxHashMap::default(),
             router: Router::default(),
+            route_memory: None,
             confirming: Vec::new(),
             confirming_since: VecDeque::new(),
             keys_in_flight: Vec::new(),
@@ -349,6 +358,9 @@ impl Publishing {
         let turn = cx.turns.current();
         cx.handle.sizes.show(&self.sizes);
         self.fan_out.begin_turn(turn, cx.staging.extra_copies(), cx.node.alarms(), cx.blocks_publishers());
+        if cx.staging.extra_copies() >= UNRESERVED_ROUTE_QUEUES {
+            self.reserve_or_free_routes(cx);
+        }
         let mut waiting = Vec::new();
         for number in self.confirming.drain(..) {
             let confirms = self.channels.get_mut(&number).and_then(|channel| channel.confirms.as_mut());
@@ -360,6 +372,24 @@ impl Publishing {
             self.confirming_since.push_back((turn, cx.now));
         }
         waiting
+    }
+
+    /// Keeps wide routes only within the node's budget. If the subscribers of a fan-out also publish to it, their routes would otherwise
+    /// take memory in proportion to the square of their number.
+    fn reserve_or_free_routes(&mut self, cx: &Context) {
+        let counted: u64 = self.channels.values().map(|channel| channel.counters.queue_count()).sum();
+        let bytes = (self.router.queue_count() + counted).saturating_sub(UNRESERVED_ROUTE_QUEUES) * ROUTE_QUEUE_BYTES;
+        if bytes <= self.route_memory.as_ref().map_or(0, Reservation::bytes) {
+            return;
+        }
+        drop(self.route_memory.take());
+        self.route_memory = cx.node.alarms().reserve_routes(bytes);
+        if self.route_memory.is_none() {
+            self.router = Router::default();
+            for channel in self.channels.values_mut() {
+                cx.vhost().keep_published(std::iter::empty(), channel.counters.take_by_exchange_and_queue());
+            }
+        }
     }
 
     /// All batches of a turn are done: confirms its publishes.

@@ -60,6 +60,11 @@ impl Router {
         self.cache.get(envelope, versions)
     }
 
+    /// The total number of queues in the routes that it keeps.
+    pub(super) fn queue_count(&self) -> u64 {
+        self.cache.queue_count() + self.found.as_slice().len() as u64
+    }
+
     /// Routes a message by its routing key and the keys in its `CC` and `BCC` headers, and removes the `BCC` header.
     pub(super) fn route(
         &mut self,

@@ -303,6 +303,13 @@ impl Session {
         self.cx.turns.current()
     }
 
+    /// Whether the connection has its limit of queue entries in flight, or has used up those that an alarm allows. An adapter then keeps
+    /// the messages that it has read ahead, until the next event.
+    pub fn is_fan_out_full(&self) -> bool {
+        !self.publishing.has_room(&self.cx)
+            || (self.publishing.exceeds_alarm_allowance() && self.backpressure.is_blocked())
+    }
+
     /// Whether a publish still waits for its confirm.
     pub fn has_unconfirmed(&self) -> bool {
         self.publishing.has_unconfirmed()
