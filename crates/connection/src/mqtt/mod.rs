@@ -501,7 +501,7 @@ impl Adapter<'_> {
             _ if self.mqtt.awaits_retry => return false,
             Phase::Connecting(_) => Self::continue_connect,
             Phase::Connected if self.mqtt.request.is_some() => Self::continue_request,
-            Phase::Connected if self.mqtt.inbound.is_holding() => Self::publish_held,
+            Phase::Connected if self.mqtt.inbound.is_holding() && !self.session.is_fan_out_full() => Self::publish_held,
             _ => return false,
         };
         self.session.begin_input();

@@ -21,6 +21,7 @@ use queue::{PublishId, PublishIdentity};
 use runtime::clock;
 use rustc_hash::{FxHashMap, FxHashSet};
 use session::{AlarmPolicy, Confirm, Options, Output, Session};
+use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use topology::auth::{Access, Permission, Resource, User};
 
@@ -46,7 +47,10 @@ type DueWill = (Box<str>, u64, Will);
 pub async fn publish_wills(node: Arc<Node>) {
     // The connections whose wills are in a batch.
     let (mut batches, mut in_progress) = (JoinSet::new(), FxHashSet::<u64>::default());
+    // The batches that exceed one step of a fan-out take turns.
+    let fan_out = Arc::new(Mutex::new(()));
     loop {
+        node.shards().body_cache().await_eviction().await;
         let mut pause = CHECK_INTERVAL;
         let is_leader = node.directory().knows_metadata() && node.groups().has_lease(durable::METADATA);
         for vhost in if is_leader { node.directory().vhosts() } else { Vec::new() } {
@@ -65,9 +69,9 @@ pub async fn publish_wills(node: Arc<Node>) {
             if !due.is_empty() {
                 let connections: Vec<u64> = due.iter().map(|(_, connection, _)| *connection).collect();
                 in_progress.extend(&connections);
-                let node = Arc::clone(&node);
+                let (node, fan_out) = (Arc::clone(&node), Arc::clone(&fan_out));
                 batches.spawn(async move {
-                    if publish_batch(&node, vhost, due).await.is_none() {
+                    if publish_batch(&node, vhost, due, &fan_out).await.is_none() {
                         tokio::time::sleep(CHECK_INTERVAL).await;
                     }
                     connections
@@ -86,7 +90,7 @@ pub async fn publish_wills(node: Arc<Node>) {
 }
 
 /// Publishes wills of a virtual host, and waits until they are removed. Returns `None` after a timeout.
-async fn publish_batch(node: &Arc<Node>, vhost: Arc<Vhost>, mut due: Vec<DueWill>) -> Option<()> {
+async fn publish_batch(node: &Arc<Node>, vhost: Arc<Vhost>, mut due: Vec<DueWill>, fan_out: &Mutex<()>) -> Option<()> {
     // The wills that a previous leader has published are removed by then.
     node.wait_for_metadata().await.ok()?;
     let peer = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
@@ -97,7 +101,8 @@ async fn publish_batch(node: &Arc<Node>, vhost: Arc<Vhost>, mut due: Vec<DueWill
         tracing::warn!(client_id = &*refused.0, reason = "its user has lost the permission", "discarded an MQTT will");
         remove(&session, &refused);
     }
-    let is_published = tokio::time::timeout(CONFIRM_TIMEOUT, publish(node, &mut session, &due)).await.ok().flatten();
+    let is_published =
+        tokio::time::timeout(CONFIRM_TIMEOUT, publish(node, &mut session, &due, fan_out)).await.ok().flatten();
     session.end();
     node.wait_for_metadata().await.ok()?;
     is_published
@@ -134,7 +139,7 @@ fn message_of(will: &Will) -> Message<'_> {
 }
 
 /// Stores the retained wills, publishes all of them, and removes each when it is confirmed.
-async fn publish(node: &Node, session: &mut Session, due: &[DueWill]) -> Option<()> {
+async fn publish(node: &Node, session: &mut Session, due: &[DueWill], fan_out: &Mutex<()>) -> Option<()> {
     let settings = &node.settings().mqtt;
     if settings.stores_retained && due.iter().any(|(.., will)| will.retain) {
         for (client_id, connection, will) in due.iter().filter(|due| due.2.retain && is_pending(session, due)) {
@@ -149,8 +154,14 @@ async fn publish(node: &Node, session: &mut Session, due: &[DueWill]) -> Option<
         node.wait_for_metadata().await.ok()?;
     }
     session.enable_confirms(CHANNEL).ok()?;
-    let mut unconfirmed = FxHashMap::default();
+    let (mut unconfirmed, mut turn) = (FxHashMap::default(), None);
     for due in due {
+        if session.is_fan_out_full() {
+            remove_when_confirmed(session, &mut unconfirmed).await;
+            drop(turn.take());
+            turn = Some(fan_out.lock().await);
+            node.shards().body_cache().await_eviction().await;
+        }
         if !is_pending(session, due) {
             continue;
         }
@@ -161,6 +172,12 @@ async fn publish(node: &Node, session: &mut Session, due: &[DueWill]) -> Option<
             None => remove(session, due),
         }
     }
+    remove_when_confirmed(session, &mut unconfirmed).await;
+    Some(())
+}
+
+/// Waits for the confirms of these wills, which are listed by publish number.
+async fn remove_when_confirmed(session: &mut Session, unconfirmed: &mut FxHashMap<u64, &DueWill>) {
     while !unconfirmed.is_empty() {
         let Output::Confirms { confirms, .. } = next_output(session).await else { continue };
         for Confirm::Ack { tag, multiple } | Confirm::Nack { tag, multiple } in confirms {
@@ -168,7 +185,6 @@ async fn publish(node: &Node, session: &mut Session, due: &[DueWill]) -> Option<
             confirmed.for_each(|(_, due)| remove(session, due));
         }
     }
-    Some(())
 }
 
 /// Sends a will to its queues. Returns its publish number, or `None` if it is refused.
