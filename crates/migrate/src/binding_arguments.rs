@@ -44,8 +44,17 @@ pub(crate) async fn normalize(rabbit: &Api, definitions: &mut Definitions) -> Re
 
 /// Whether an import of a listing's row would give its arguments their original types.
 fn has_exact_types(row: &Value) -> bool {
+    has_number_types(row, "long", "double")
+}
+
+/// Whether the row's hash results from these types for its top-level numbers.
+fn has_number_types(row: &Value, integer: &str, float: &str) -> bool {
     row["arguments"].as_object().zip(row["properties_key"].as_str()).is_none_or(|(arguments, listed)| {
-        let hash = arguments_hash(&values::triples(&values::table(arguments)));
+        let mut triples = values::triples(&values::table(arguments));
+        for triple in triples.as_array_mut().into_iter().flatten().filter(|triple| triple[2].is_number()) {
+            triple[1] = Value::from(if triple[2].is_f64() { float } else { integer });
+        }
+        let hash = arguments_hash(&triples);
         listed.ends_with(&BASE64_URL_SAFE_NO_PAD.encode(hash.to_be_bytes()))
     })
 }
@@ -91,11 +100,46 @@ fn has_nested_condition(binding: &Item) -> bool {
     arguments.any(|(name, value)| name != "x-bound-from" && (value.is_array() || value.is_object()))
 }
 
+fn has_fraction(binding: &Item) -> bool {
+    binding.value["arguments"].as_object().is_some_and(|arguments| arguments.values().any(Value::is_f64))
+}
+
+/// JSON shows a decimal as a float, and a float condition does not match a decimal header.
+fn may_have_decimal(binding: &Item) -> bool {
+    let is_float =
+        |integer: &str| ["double", "float"].into_iter().any(|float| has_number_types(&binding.value, integer, float));
+    has_fraction(binding) && !["long", "signedint", "short", "byte"].into_iter().any(is_float)
+}
+
+/// RabbitMQ lists a decimal as `scale.digits`, so 1.5 is 1.15. WarrenMQ lists its value.
+fn is_same_decimal(rabbit: &Value, warren: &Value) -> bool {
+    let listed = |(rabbit, warren): (f64, f64)| {
+        let scale = rabbit as u8;
+        format!("{scale}.{:.0}", warren * 10_f64.powi(scale.into())).parse::<Value>().ok()
+    };
+    rabbit.as_f64().zip(warren.as_f64()).and_then(listed).as_ref() == Some(rabbit)
+}
+
+/// Whether the target has the binding, with its own JSON form of the decimals.
+fn has_decimal_copy(key: &Key, binding: &Item, target: &Definitions) -> bool {
+    // The arguments are the last part of the key.
+    let (Some((_, parts)), Some(arguments)) = (key.parts.split_last(), binding.value["arguments"].as_object()) else {
+        return false;
+    };
+    let parts: Vec<&str> = parts.iter().map(String::as_str).collect();
+    let is_same =
+        |one: &Value, other: &Value| one == other || is_same_decimal(one, other) || is_same_decimal(other, one);
+    target.under(Section::Bindings, &parts).filter_map(|(_, item)| item.value["arguments"].as_object()).any(|copy| {
+        copy.len() == arguments.len()
+            && arguments.iter().all(|(name, value)| copy.get(name).is_some_and(|other| is_same(value, other)))
+    })
+}
+
 /// Adds the `properties_key` to the bindings for which [`is_inexact`] needs it.
 pub(crate) async fn add_hashes(api: &Api, definitions: &mut Definitions) -> Result<(), ApiError> {
     let is_needed = definitions
         .section(Section::Bindings)
-        .any(|(key, item)| has_nested_condition(item) && is_header_binding(key, definitions));
+        .any(|(key, item)| (has_nested_condition(item) || has_fraction(item)) && is_header_binding(key, definitions));
     if is_needed {
         for mut row in api.list("bindings").await? {
             normalize_row(&mut row);
@@ -108,10 +152,11 @@ pub(crate) async fn add_hashes(api: &Api, definitions: &mut Definitions) -> Resu
 }
 
 /// Whether the object is a binding whose copy would match other messages.
-pub(crate) fn is_inexact(key: &Key, item: &Item, source: &Definitions) -> bool {
+pub(crate) fn is_inexact(key: &Key, item: &Item, source: &Definitions, target: &Definitions) -> bool {
     is_header_binding(key, source)
         && (has_text(&item.value["arguments"], |text| text.contains(char::REPLACEMENT_CHARACTER))
-            || (has_nested_condition(item) && !has_exact_types(&item.value)))
+            || (has_nested_condition(item) && !has_exact_types(&item.value))
+            || (may_have_decimal(item) && !has_decimal_copy(key, item, target)))
 }
 
 #[cfg(test)]

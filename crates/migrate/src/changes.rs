@@ -74,7 +74,7 @@ impl Comparison<'_> {
                 _ if self.is_guest_default(key) => Action::Keep(Difference::Guest),
                 Some(other) => self.resolve_difference(key, item, other),
                 None if self.stays_deleted(key) => Action::Keep(Difference::DeletedOnTarget),
-                None if binding_arguments::is_inexact(key, item, self.source) => Action::Conflict(
+                None if binding_arguments::is_inexact(key, item, self.source, self.target) => Action::Conflict(
                     "JSON cannot represent its arguments. Create the binding on the target with an AMQP client",
                 ),
                 None => Action::Put,

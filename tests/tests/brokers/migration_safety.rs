@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::process::{Command, Stdio};
 
 use amq_protocol::protocol::BasicProperties;
-use amq_protocol::types::{AMQPValue, FieldTable};
+use amq_protocol::types::{AMQPValue, DecimalValue, FieldTable};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use warrenmq_tests::http::{Http, WITH_API};
@@ -434,8 +434,12 @@ fn header_bindings_keep_their_conditions_or_are_reported() {
     let array = |item: AMQPValue| AMQPValue::FieldArray(vec![item].into());
     bind(&old, "d", array(AMQPValue::LongInt(1)));
     bind(&old, "e", array(text("exact")));
+    let decimal = || AMQPValue::DecimalValue(DecimalValue { scale: 1, value: 15 });
+    bind(&old, "f", decimal());
+    bind(&old, "g", AMQPValue::Double(1.5));
     let output = command(&old.url(), api, &new, &["--finish"]).output().expect("the command runs");
     bind(&new, "c", binary());
+    bind(&new, "f", decimal());
     bind(&new, "d", array(AMQPValue::LongInt(1)));
     assert_eq!(bindings(&new), bindings(&old));
     assert!(said(&output).contains("JSON cannot represent its arguments"), "{}", said(&output));
