@@ -205,8 +205,7 @@ fn requests_that_make_no_sense_are_refused_and_harm_nobody() {
     }
     let deep = format!("{}{}", "[".repeat(100_000), "]".repeat(100_000));
     let too_large = format!("{{\"description\": \"{}\"}}", "x".repeat(10_000_000));
-    let bodies =
-        ["{", "[]", "5", r#""{}""#, r#"{"tags": 5}"#, r#"{"description": [5]}"#, deep.as_str(), too_large.as_str()];
+    let bodies = ["{", "[]", "5", r#""{}""#, r#"{"tags": 5}"#, deep.as_str(), too_large.as_str()];
     for body in bodies {
         assert_eq!(http.ask("PUT", "/api/vhosts/v", body).status, 400, "{}", &body[..body.len().min(40)]);
     }
@@ -260,4 +259,11 @@ fn a_client_of_ipv4_has_that_address_in_its_name_on_a_listener_of_ipv6() {
     node.ctl_ok(&["set_parameter", "shovel", "client", &shovel.to_string()]);
     let is_named = |name: &str| name.starts_with("127.0.0.1:") && name.ends_with(&format!(" -> 127.0.0.1:{port}"));
     eventually("it is listed", || node.ctl_ok(&["list_connections", "name", "-s"]).lines().any(is_named));
+}
+
+#[test]
+fn a_description_that_is_not_a_string_is_stored_as_text() {
+    let (_node, http) = node();
+    http.done("PUT", "/api/vhosts/v", r#"{"description": true}"#);
+    assert_eq!(http.get("/api/vhosts/v")["description"], "true");
 }

@@ -5,7 +5,7 @@ use metadata::VHOST_LIMITS;
 use metadata::VhostInfo;
 use serde_json::{Map, Value, json};
 
-use crate::call::{Answer, Call, Outcome, boolean, text};
+use crate::call::{Answer, Call, Outcome, boolean};
 use crate::failure::Failure;
 use crate::listing::Listing;
 use crate::samples::Kind;
@@ -125,9 +125,9 @@ pub(crate) async fn put(call: &mut Call) -> Outcome {
         Some(other) => return Err(Failure::bad_request(format!("{other} is not a valid default_queue_type value"))),
     };
     let description = match fields.get("description") {
-        Some(Value::Null) => String::new(),
-        Some(Value::Number(number)) => number.to_string(),
-        _ => text(&fields, "description")?.to_owned(),
+        None | Some(Value::Null) => String::new(),
+        Some(Value::String(text)) => text.clone(),
+        Some(other) => other.to_string(),
     };
     let before = call.admin.vhost_info(&name).ok();
     let info = VhostInfo {
