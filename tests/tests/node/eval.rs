@@ -1,10 +1,11 @@
 //! `rabbitmqctl eval` with expressions of the kinds that deployment scripts and runbooks use.
 
 use amq_protocol::protocol::connection;
+use amq_protocol::types::AMQPValue;
 use serde_json::{Value, json};
 use warrenmq_tests::bytes::{Options, start_ok};
-use warrenmq_tests::methods::{consume, queue_declare};
-use warrenmq_tests::{Http, Node, Setup, Wire, eventually};
+use warrenmq_tests::methods::{consume, queue_bind, queue_declare, table};
+use warrenmq_tests::{Http, Node, Setup, Wire, With, eventually};
 
 #[track_caller]
 fn eval(node: &Node, expression: &str) -> String {
@@ -38,6 +39,7 @@ fn configuration_management_queries_have_rabbitmqs_results() {
         ),
         ("{rabbit_policy:list(), rabbit_runtime_parameters:list(), net_adm:ping('a@b')}.", "{[],[],pang}"),
         ("{rabbit_maintenance:status_local_read(node()), rabbit_disk_monitor:get_disk_free() > 0}.", "{regular,true}"),
+        ("[rabbit_plugins:is_enabled(P) || P <- [rabbitmq_shovel, unknown]].", "[true,false]"),
         ("application:get_env(rabbit, consumer_timeout).", "{ok,1800000}"),
         ("application:get_env(rabbit, default_consumer_prefetch).", "{ok,{false,0}}"),
         ("application:get_env(rabbit, vm_memory_high_watermark).", "{ok,0.6}"),
@@ -132,7 +134,7 @@ fn queues_exchanges_and_bindings_can_be_declared_and_deleted() {
             "[ok,{error,not_found}]",
         ),
         (
-            "{ok, R} = rabbit_amqqueue:lookup(Q), {rabbit_amqqueue:delete_crashed(R), rabbit_amqqueue:lookup(Q)}.",
+            "{ok, R} = rabbit_amqqueue:lookup(Q), {rabbit_amqqueue:internal_delete(R, U), rabbit_amqqueue:lookup(Q)}.",
             "{ok,{error,not_found}}",
         ),
     ] {
@@ -143,6 +145,51 @@ fn queues_exchanges_and_bindings_can_be_declared_and_deleted() {
         eval(&node, &format!("[rabbit_amqqueue:delete(Q, false, {if_empty}, x) || Q <- rabbit_amqqueue:list()]."))
     };
     assert_eq!([delete_all(true), delete_all(false)], ["[{error,not_empty}]", "[{ok,1}]"]);
+}
+
+#[test]
+fn clean_up_expressions_delete_only_what_they_delete_on_rabbitmq() {
+    let node = Node::start();
+    node.ctl_ok(&["set_policy", "p", "^classic|quorum|stream|kept$", r#"{"max-length-bytes": 1000000}"#]);
+    eval(
+        &node,
+        r#"[rabbit_amqqueue:declare({resource, <<"/">>, queue, atom_to_binary(N)}, true, false, [{<<"x-queue-type">>, longstr, T}], none)
+            || {N, T} <- [{plain, "classic"}, {classic, "classic"}, {quorum, "quorum"}, {stream, "stream"}]],
+           [rabbit_exchange:declare({resource, <<"/">>, exchange, N}, topic, true, false, false, []) || N <- [<<"kept">>, <<"x">>]]."#,
+    );
+    for (call, filter, remaining) in [
+        ("internal_delete", "element(7, Q) == none", "[classic,plain,quorum,stream]"),
+        ("internal_delete", "element(11, Q) == undefined", "[classic,quorum,stream]"),
+        ("delete_crashed", "true", "[quorum,stream]"),
+    ] {
+        eval(&node, &format!("[catch rabbit_amqqueue:{call}(Q) || Q <- rabbit_amqqueue:list(), {filter}]."));
+        let names = "lists:sort([binary_to_atom(N) || {_, _, _, N} <- rabbit_amqqueue:list_names()]).";
+        assert_eq!(eval(&node, names), remaining, "{call} if {filter}");
+    }
+    let with_policy = "[element(4, element(2, X)) || X <- rabbit_exchange:list(), element(9, X) /= undefined].";
+    assert_eq!(eval(&node, with_policy), r#"[<<"kept">>]"#);
+}
+
+#[test]
+fn binding_arguments_keep_their_types() {
+    let node = Node::start();
+    let mut client = Wire::open(&node);
+    client.call(queue_declare("q"));
+    for value in [
+        AMQPValue::LongInt(7),
+        AMQPValue::Float(1.5),
+        AMQPValue::Timestamp(7),
+        AMQPValue::Void,
+        AMQPValue::ByteArray(b"x".to_vec().into()),
+        AMQPValue::FieldArray(vec![AMQPValue::FieldTable(table([("k", AMQPValue::ShortInt(1))]))].into()),
+    ] {
+        client.call(queue_bind("q", "amq.match", "").with(|m| m.arguments = table([("h", value)])));
+    }
+    let all = r#"lists:sort(rabbit_binding:list_for_source({resource, <<"/">>, exchange, <<"amq.match">>}))"#;
+    let listed = eval(&node, &format!("{all}."));
+    assert!(listed.contains(r#"{<<"h">>,array,[{table,[{<<"k">>,short,1}]}]}"#), "{listed}");
+    assert_eq!(eval(&node, &format!("[rabbit_binding:remove(B) || B <- {all}], {all}.")), "[]");
+    assert_eq!(eval(&node, &format!("[rabbit_binding:add(B) || B <- {listed}], {all}.")), listed);
 }
 
 #[test]

@@ -13,6 +13,7 @@ mod parser;
 mod process;
 mod runtime;
 mod stdlib;
+mod tables;
 mod term;
 #[cfg(test)]
 mod tests;

@@ -48,8 +48,7 @@ pub(super) const FUNCTIONS: &[(&str, Local)] = &[
         |admin, app, args| is_running(admin, app, args).map(Term::boolean),
     ),
     ("rabbit:is_serving/0 rabbit:is_serving/1", |admin, app, args| {
-        let is_own = args.first().is_none_or(|node| node.as_atom() == Some(own_name(app)));
-        Some(Term::boolean(is_running(admin, app, args)? && !(is_own && app.broker.node().is_closed_to_clients())))
+        Some(Term::boolean(is_running(admin, app, args)? && !is_drained(admin, app, args)?))
     }),
     ("rabbit:is_booting/0 rabbit:is_booting/1", |_, _, _| Some(Term::boolean(false))),
     ("net_adm:ping/1", |admin, app, args| {
@@ -63,9 +62,16 @@ pub(super) const FUNCTIONS: &[(&str, Local)] = &[
     ("rabbit_misc:version/0 rabbit:product_version/0 rabbit:base_product_version/0", |_, _, _| {
         Some(Term::text(broker::RABBITMQ_VERSION))
     }),
+    ("rabbit_plugins:is_enabled/1", |admin, app, args| {
+        let name = args[0].as_atom()?;
+        Some(Term::boolean(active_plugins(admin, app).iter().any(|plugin| plugin == name)))
+    }),
+    ("rabbit_plugins:active/0 rabbit_plugins:enabled_plugins/0", |admin, app, _| {
+        Some(atoms(active_plugins(admin, app)))
+    }),
     ("application:which_applications/0 application:which_applications/1", |admin, app, _| {
-        let plugins = status(admin, app)["active_plugins"].take();
-        let plugins = plugins.as_array()?.iter().filter_map(|name| Some((name.as_str()?, "")));
+        let plugins = active_plugins(admin, app);
+        let plugins = plugins.iter().map(|name| (name.as_str(), ""));
         let application = |(name, description)| {
             Term::Tuple(vec![Term::atom(name), Term::text(description), Term::text(broker::RABBITMQ_VERSION)])
         };
@@ -73,10 +79,10 @@ pub(super) const FUNCTIONS: &[(&str, Local)] = &[
     }),
     (
         "rabbit_maintenance:is_being_drained_local_read/1 rabbit_maintenance:is_being_drained_consistent_read/1",
-        |_, app, args| is_drained(app, &args[0]).map(Term::boolean),
+        |admin, app, args| is_drained(admin, app, args).map(Term::boolean),
     ),
-    ("rabbit_maintenance:status_local_read/1 rabbit_maintenance:status_consistent_read/1", |_, app, args| {
-        Some(Term::atom(if is_drained(app, &args[0])? { "draining" } else { "regular" }))
+    ("rabbit_maintenance:status_local_read/1 rabbit_maintenance:status_consistent_read/1", |admin, app, args| {
+        Some(Term::atom(if is_drained(admin, app, args)? { "draining" } else { "regular" }))
     }),
     ("rabbit_networking:active_listeners/0", |_, app, _| Some(listeners(app))),
     ("rabbit_networking:node_listeners/1", |_, app, args| {
@@ -154,6 +160,10 @@ fn own_name(app: &App) -> &str {
     &app.broker.settings().node_name
 }
 
+fn active_plugins(admin: &Admin, app: &App) -> Vec<String> {
+    serde_json::from_value(status(admin, app)["active_plugins"].take()).unwrap_or_default()
+}
+
 fn names(nodes: impl IntoIterator<Item = Row>) -> Vec<String> {
     nodes.into_iter().filter_map(|node| node["name"].as_str().map(str::to_owned)).collect()
 }
@@ -176,9 +186,13 @@ fn is_running(admin: &Admin, app: &App, args: &[Term]) -> Option<bool> {
     Some(node == own_name(app) || running(admin).iter().any(|name| name == node))
 }
 
-/// `None`: the argument is not this node.
-fn is_drained(app: &App, node: &Term) -> Option<bool> {
-    (node.as_atom()? == own_name(app)).then(|| app.broker.node().is_closed_to_clients())
+/// Whether the node in the first argument, or this node, is in maintenance mode. `None`: the argument is not a member.
+fn is_drained(admin: &Admin, app: &App, args: &[Term]) -> Option<bool> {
+    let name = args.first().map_or(Some(own_name(app)), Term::as_atom)?;
+    if name == own_name(app) {
+        return Some(app.broker.node().is_closed_to_clients());
+    }
+    admin.nodes().iter().find(|node| node["name"] == name)?["maintenance"].as_bool()
 }
 
 /// The open listeners of this node, as `#listener{}` records.

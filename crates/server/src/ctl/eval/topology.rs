@@ -5,13 +5,14 @@
 
 use std::net::Ipv4Addr;
 
-use amqp::{FieldTable, Name};
+use amqp::Name;
 use broker::admin::{Admin, BindingSpec, Client, ExchangeSpec, QueueSpec, Refusal, Row, values};
 use broker::auth::User;
-use broker::topology::{DestinationKind, QueueRecord};
-use serde_json::{Map, Value};
+use broker::policy::Policy;
+use broker::topology::{DestinationKind, Exchange, QueueKind, QueueRecord};
 
 use super::functions::{Local, Operation, Outcome, Pure};
+use super::tables::{field_table, table_term};
 use super::{Error, Term};
 use crate::ctl::node_answers::status;
 use crate::node::App;
@@ -21,6 +22,8 @@ const NAME: usize = 1;
 const DURABLE: usize = 2;
 const AUTO_DELETE: usize = 3;
 const ARGUMENTS: usize = 5;
+const POLICY: usize = 10;
+const OPERATOR_POLICY: usize = 11;
 const STATE: usize = 14;
 const VHOST: usize = 17;
 const TYPE: usize = 19;
@@ -37,6 +40,8 @@ pub(super) const ACCESSORS: &[(&str, Pure)] = &[
     ("amqqueue:is_durable/1", |args| field(&args[0], DURABLE).cloned()),
     ("amqqueue:is_auto_delete/1", |args| field(&args[0], AUTO_DELETE).cloned()),
     ("amqqueue:get_arguments/1", |args| field(&args[0], ARGUMENTS).cloned()),
+    ("amqqueue:get_policy/1", |args| field(&args[0], POLICY).cloned()),
+    ("amqqueue:get_operator_policy/1", |args| field(&args[0], OPERATOR_POLICY).cloned()),
     ("amqqueue:get_state/1", |args| field(&args[0], STATE).cloned()),
     ("amqqueue:get_vhost/1", |args| field(&args[0], VHOST).cloned()),
     ("amqqueue:get_type/1", |args| field(&args[0], TYPE).cloned()),
@@ -53,14 +58,13 @@ pub(super) const FUNCTIONS: &[(&str, Local)] = &[
     ("rabbit_amqqueue:exists/1", |_, app, args| {
         Some(Term::boolean(find_queue(app, Resource::of("queue", &args[0])?).is_some()))
     }),
-    ("rabbit_exchange:lookup/1", |admin, _, args| {
-        Some(found(find_exchange(admin, Resource::of("exchange", &args[0])?)))
-    }),
-    ("rabbit_exchange:list/0 rabbit_exchange:list/1", |admin, _, args| {
-        let of_vhost = |vhost: &String| {
-            admin.exchanges(vhost).unwrap_or_default().iter().map(|row| exchange(vhost, row)).collect::<Vec<_>>()
-        };
-        Some(Term::list(vhosts(admin, args)?.iter().flat_map(of_vhost)))
+    ("rabbit_exchange:lookup/1", |_, app, args| Some(found(find_exchange(app, Resource::of("exchange", &args[0])?)))),
+    ("rabbit_exchange:list/0 rabbit_exchange:list/1", |admin, app, args| {
+        let mut all = Vec::new();
+        for vhost in vhosts(admin, args)?.iter().filter_map(|name| app.broker.node().vhost(name)) {
+            all.extend(vhost.read().exchanges().map(|record| exchange(vhost.name(), record)));
+        }
+        Some(Term::List(all))
     }),
     ("rabbit_binding:list/1", |admin, _, args| Some(bindings(admin, args[0].as_binary()?, None))),
     ("rabbit_binding:list_for_source/1", |admin, _, args| {
@@ -74,13 +78,16 @@ pub(super) const OPERATIONS: &[(&str, Operation)] = &[
         Box::pin(declare_queue(admin, app, args))
     }),
     ("rabbit_amqqueue:delete/3 rabbit_amqqueue:delete/4", |admin, _, args| Box::pin(delete_queue(admin, args))),
-    (
-        "rabbit_amqqueue:delete_crashed/1 rabbit_amqqueue:delete_crashed/2 rabbit_amqqueue:internal_delete/1 \
-         rabbit_amqqueue:internal_delete/2",
-        |admin, _, args| Box::pin(force_delete_queue(admin, &args[0])),
-    ),
+    ("rabbit_amqqueue:delete_crashed/1 rabbit_amqqueue:delete_crashed/2", |admin, _, args| {
+        Box::pin(delete_crashed_queue(admin, &args[0]))
+    }),
+    ("rabbit_amqqueue:internal_delete/1 rabbit_amqqueue:internal_delete/2", |admin, _, args| {
+        Box::pin(force_delete_queue(admin, &args[0]))
+    }),
     ("rabbit_amqqueue:purge/1", |admin, _, args| Box::pin(purge_queue(admin, &args[0]))),
-    ("rabbit_exchange:declare/6 rabbit_exchange:declare/7", |admin, _, args| Box::pin(declare_exchange(admin, args))),
+    ("rabbit_exchange:declare/6 rabbit_exchange:declare/7", |admin, app, args| {
+        Box::pin(declare_exchange(admin, app, args))
+    }),
     ("rabbit_exchange:delete/2 rabbit_exchange:delete/3", |admin, _, args| Box::pin(delete_exchange(admin, args))),
     ("rabbit_binding:add/1 rabbit_binding:add/2", |admin, _, args| Box::pin(change_binding(admin, &args[0], true))),
     ("rabbit_binding:remove/1 rabbit_binding:remove/2", |admin, _, args| {
@@ -158,40 +165,23 @@ fn vhosts(admin: &Admin, args: &[Term]) -> Option<Vec<String>> {
     args.first().map_or_else(|| Some(admin.vhost_names()), |vhost| Some(vec![vhost.as_binary()?.to_owned()]))
 }
 
-/// Converts the `[Name, Type, Value]` rows of a listing.
-fn table_term(triples: &Value) -> Term {
-    let entry = |triple: &Value| {
-        let kind = Term::atom(triple[1].as_str().unwrap_or_default());
-        Term::Tuple(vec![Term::from_json(&triple[0]), kind, Term::from_json(&triple[2])])
-    };
-    Term::list(triples.as_array().into_iter().flatten().map(entry))
+/// The property list of a policy, or `undefined`.
+fn policy(vhost: &str, policy: Option<&Policy>) -> Term {
+    let Some(policy) = policy else { return Term::atom("undefined") };
+    Term::list([
+        Term::tagged("vhost", Term::binary(vhost)),
+        Term::tagged("name", Term::binary(policy.name())),
+        Term::tagged("pattern", Term::binary(policy.pattern())),
+        Term::tagged("apply-to", Term::binary(policy.apply_to().as_str())),
+        Term::tagged("definition", Term::from_json(&policy.definition().clone().into())),
+        Term::tagged("priority", Term::from_json(&policy.priority().into())),
+    ])
 }
 
-/// Converts `[{Name, Type, Value}]`. The wire type follows from the value, as in the HTTP API.
-fn field_table(term: &Term) -> Option<FieldTable> {
-    fn object(table: &Term) -> Option<Map<String, Value>> {
-        let entry = |entry: &Term| match entry.as_tuple()? {
-            [name, kind, value] => Some((name.as_binary()?.to_owned(), typed(kind, value)?)),
-            _ => None,
-        };
-        table.as_list()?.iter().map(entry).collect()
-    }
-    fn typed(kind: &Term, value: &Term) -> Option<Value> {
-        let element = |element: &Term| if let [kind, value] = element.as_tuple()? { typed(kind, value) } else { None };
-        match kind.as_atom()? {
-            "table" => object(value).map(Value::Object),
-            "array" => value.as_list()?.iter().map(element).collect(),
-            "longstr" | "binary" => value.as_characters().map(Value::String),
-            "bool" => value.as_boolean().map(Value::Bool),
-            _ => value.as_number().map(|_| value.to_json()),
-        }
-    }
-    object(term).map(|object| values::table(&object))
-}
-
-/// An `amqqueue` record. The fields about Erlang processes, mirrors and policies are empty.
+/// An `amqqueue` record. The fields about mirrors are empty. The process is an opaque value, because `none` would mark the
+/// queue as broken to a clean-up script.
 fn queue(vhost: &str, record: &QueueRecord) -> Term {
-    let (empty, undefined) = (|| Term::list([]), || Term::atom("undefined"));
+    let empty = || Term::list([]);
     Term::Tuple(vec![
         Term::atom("amqqueue"),
         Resource { vhost, kind: "queue", name: &record.name }.to_term(),
@@ -199,12 +189,12 @@ fn queue(vhost: &str, record: &QueueRecord) -> Term {
         Term::boolean(record.auto_delete),
         Term::atom(if record.exclusive_owner.is_some() { "connection" } else { "none" }),
         table_term(&values::triples(&record.arguments)),
-        Term::atom("none"),
+        Term::tagged("queue", Term::count(record.id.0)),
         empty(),
         empty(),
         empty(),
-        undefined(),
-        undefined(),
+        policy(vhost, record.policies.policy.as_deref()),
+        policy(vhost, record.policies.operator.as_deref()),
         empty(),
         empty(),
         Term::atom("live"),
@@ -233,19 +223,25 @@ fn queues(admin: &Admin, app: &App, args: &[Term]) -> Option<Vec<Term>> {
 }
 
 /// An `exchange` record.
-fn exchange(vhost: &str, row: &Row) -> Term {
-    let text = |field: &str| row[field].as_str().unwrap_or_default();
-    let name = Resource { vhost, kind: "exchange", name: text("name") };
-    let mut fields = vec![Term::atom("exchange"), name.to_term(), Term::atom(text("type"))];
-    fields.extend(["durable", "auto_delete", "internal"].map(|flag| Term::from_json(&row[flag])));
-    fields.push(table_term(&row["arguments"]));
-    fields.extend(["undefined"; 3].map(Term::atom));
-    fields.extend([Term::Tuple(vec![Term::list([]); 2]), Term::Map(Vec::new())]);
-    Term::Tuple(fields)
+fn exchange(vhost: &str, record: &Exchange) -> Term {
+    Term::Tuple(vec![
+        Term::atom("exchange"),
+        Resource { vhost, kind: "exchange", name: &record.name }.to_term(),
+        Term::atom(record.kind.name()),
+        Term::boolean(record.durable),
+        Term::boolean(record.auto_delete),
+        Term::boolean(record.internal),
+        table_term(&values::triples(&record.arguments)),
+        Term::atom("undefined"),
+        policy(vhost, record.policies.policy.as_deref()),
+        policy(vhost, record.policies.operator.as_deref()),
+        Term::Tuple(vec![Term::list([]); 2]),
+        Term::Map(Vec::new()),
+    ])
 }
 
-fn find_exchange(admin: &Admin, name: Resource<'_>) -> Option<Term> {
-    admin.select_exchanges(name.vhost, Some(name.name)).ok()?.first().map(|row| exchange(name.vhost, row))
+fn find_exchange(app: &App, name: Resource<'_>) -> Option<Term> {
+    app.broker.node().vhost(name.vhost)?.read().find_exchange(name.name).map(|record| exchange(name.vhost, record))
 }
 
 /// `binding` records.
@@ -305,6 +301,14 @@ fn unmet_condition(text: &str) -> Option<Term> {
     Some(Term::tagged("error", Term::atom(reason)))
 }
 
+/// RabbitMQ accepts only the record of a classic queue.
+async fn delete_crashed_queue(admin: &mut Admin, queue: &Term) -> Outcome {
+    if field(queue, TYPE).and_then(Term::as_atom) != Some(QueueKind::Classic.module()) {
+        return Err(Error::Raised(Term::atom("function_clause")));
+    }
+    force_delete_queue(admin, queue).await
+}
+
 async fn force_delete_queue(admin: &mut Admin, queue: &Term) -> Outcome {
     let Some(name) = Resource::of("queue", queue) else { return Ok(None) };
     if name.exists(admin) {
@@ -319,7 +323,7 @@ async fn purge_queue(admin: &mut Admin, queue: &Term) -> Outcome {
 }
 
 /// `declare(Name, Type, Durable, AutoDelete, Internal, Arguments)`. An existing exchange is returned without a comparison.
-async fn declare_exchange(admin: &Admin, args: &[Term]) -> Outcome {
+async fn declare_exchange(admin: &Admin, app: &App, args: &[Term]) -> Outcome {
     let parsed = || {
         let name = Resource::of("exchange", &args[0])?;
         let spec = ExchangeSpec {
@@ -337,7 +341,7 @@ async fn declare_exchange(admin: &Admin, args: &[Term]) -> Outcome {
     if !name.exists(admin) {
         name.client(admin)?.declare_exchange(&spec).await?;
     }
-    Ok(Some(found(find_exchange(admin, name))))
+    Ok(Some(found(find_exchange(app, name))))
 }
 
 /// `delete(Name, IfUnused)`.
