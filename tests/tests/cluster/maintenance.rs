@@ -45,7 +45,9 @@ fn a_drained_node_leads_nothing_and_serves_nobody_until_it_is_revived() {
     assert!(leads_nothing(node, "a"));
     assert!(cluster.node(1).ctl_ok(&["cluster_status"]).contains("Node: a, status: marked for maintenance"));
     let state = "[{rabbit:is_serving(N), rabbit_maintenance:status_local_read(N)} || N <- [a, c]].";
-    assert_eq!(cluster.node(1).ctl_ok(&["eval", state]), "[{false,draining},{true,regular}]\n");
+    eventually("eval reports the mode", || {
+        cluster.node(1).ctl_ok(&["eval", state]) == "[{false,draining},{true,regular}]\n"
+    });
     let is_a_problem = || cluster.node(1).ctl_ok(&["problems"]).contains("Node a is in maintenance mode");
     eventually("other nodes report the drained node", is_a_problem);
     assert!(Wire::open(cluster.node(1)).try_call(queue_declare("q").with(|m| m.durable = true)).is_some());
