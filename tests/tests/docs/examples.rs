@@ -190,6 +190,29 @@ fn ctl_examples_of_the_manual_work() {
 }
 
 #[test]
+fn cold_restore_keeps_the_current_data_of_a_mounted_volume() {
+    let Some(sandbox) = Sandbox::new() else { return };
+    let page = Page::read("docs/backup.md");
+    let blocks = page.code("sh").into_iter().filter(|block| block.contains("systemctl"));
+    let in_sandbox =
+        |block: &str| block.replace("systemctl", "true").replace(" /var/lib/", " ").replace(" /backup/", " ");
+    let [backup, restore] = &blocks.map(in_sandbox).collect::<Vec<_>>()[..] else {
+        panic!("the cold backup's shell blocks have changed; update this test");
+    };
+    // Like a terminal, this shell continues after a failed command. The repeated restore must change nothing.
+    let output = sandbox.run(&format!(
+        "unshare --mount sh 2> errors <<'END'
+        mkdir warrenmq && mount -t tmpfs volume warrenmq && echo archived > warrenmq/first
+        {backup}
+        echo current | tee warrenmq/first > warrenmq/second
+        {restore}
+        {restore}
+        grep -r . warrenmq warrenmq.old | LC_ALL=C sort\nEND"
+    ));
+    assert_eq!(output, "warrenmq.old/first:current\nwarrenmq.old/second:current\nwarrenmq/first:archived\n");
+}
+
+#[test]
 fn backup_runbook_works() {
     let Some(sandbox) = Sandbox::new() else { return };
     let page = Page::read("docs/backup.md");
