@@ -24,6 +24,17 @@ groups:
           summary: "{{ $labels.instance }} cannot reach {{ $value }} cluster nodes"
           action: "A node is down or there is a network partition. `warrenmq ctl cluster_status` lists the nodes. Queues stay available while a majority is connected."
           runbook_url: docs/runbook.md#warrenmqnodeunreachable
+      # A node that never joined, or a member whose metrics port is unreachable. The two rules above detect neither.
+      - alert: WarrenmqTargetDown
+        expr: >-
+          up{job=~".*warrenmq.*"} == 0 and on (job, namespace, service)
+          max by (job, namespace, service) (rabbitmq_unreachable_cluster_peers_count) == 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} does not respond to scrapes, but its cluster reports no unreachable member"
+          action: "Check that `warrenmq ctl cluster_status` lists the node. Then check its log and its metrics port."
+          runbook_url: docs/runbook.md#warrenmqtargetdown
       - alert: WarrenmqNoQuorum
         expr: warrenmq_has_quorum == 0
         for: 30s

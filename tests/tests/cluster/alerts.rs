@@ -185,6 +185,7 @@ fn clock_skew_a_lost_majority_and_a_complete_outage_fire() {
     };
     let healthy = cluster.nodes().map(|node| scrape_with_skew(node, false));
     assert_alerts(&healthy.each_ref().map(|metrics| Target::Up(metrics)), 1, &[]);
+    assert_alerts(&[Target::Up(&healthy[0]), Target::Down], 1, &[("WarrenmqTargetDown", "instance='1'")]);
 
     clock.set_error(550);
     let (wrong, right) = (scrape_with_skew(cluster.node(2), true), scrape_with_skew(cluster.node(0), false));

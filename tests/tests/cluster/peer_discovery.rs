@@ -221,9 +221,12 @@ fn listed_nodes_that_start_one_at_a_time_form_one_cluster() {
     let addresses = [(); 3].map(|()| free_address());
     let first = Node::start_as(listed(directory.path(), &addresses, 2));
     Wire::open(&first).call(queue_declare("q").with(|m| m.durable = true));
+    let missing_nodes = || first.ctl_ok(&["problems"]).matches("is not a cluster member").count();
+    eventually("both missing nodes are reported", || missing_nodes() == 2);
     for node in [0, 1].map(|number| Node::start_as(listed(directory.path(), &addresses, number))).iter() {
         Wire::open(node).call(queue_declare("q").with(|m| m.passive = true));
         node.ctl_ok(&["await_online_nodes", "3", "-t", "30"]);
+        eventually("no node is reported as missing", || missing_nodes() == 0);
     }
 }
 

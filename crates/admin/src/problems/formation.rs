@@ -31,14 +31,15 @@ impl Admin {
         }
         let members = self.node.membership().nodes();
         let listed = self.node.settings().cluster.iter().flat_map(|own| &own.peers).map(|(name, _)| name);
+        let expects_peers = members.len() > 1 || listed.clone().count() > 1;
         for name in
-            listed.filter(|name| members.len() > 1 && !members.iter().any(|it| replication::is_name_of(name, &it.name)))
+            listed.filter(|name| expects_peers && !members.iter().any(|it| replication::is_name_of(name, &it.name)))
         {
             problems.push(problem(
                 "listed_node_missing",
                 Severity::Warning,
                 format!("Node {name} is in the node list of {own}, but is not a cluster member"),
-                "If that node ran before this cluster was formed, it has messages that the cluster lacks".to_owned(),
+                "That node stores no replica. If it ran before this cluster was formed, it can have messages that the cluster lacks".to_owned(),
                 "Start that node and read its log, or remove it from the list",
             ));
         }
