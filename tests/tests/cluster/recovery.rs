@@ -383,6 +383,29 @@ fn a_replacement_that_was_started_before_the_recovery_joins_afterwards() {
 }
 
 #[test]
+fn two_recovered_nodes_report_the_split_and_a_new_node_links_only_to_one() {
+    let mut cluster = Cluster::start();
+    cluster.is_whole();
+    cluster.lose_disk(2);
+    (0..2).for_each(|number| cluster.kill(number));
+    (0..2).for_each(|number| assert_recovers(&cluster, data_dir(&cluster, number)));
+    cluster.start_one(0);
+    // The second node would refuse to start if the first one responded.
+    cluster.node(0).signal(Signal::STOP);
+    cluster.start_one(1);
+    cluster.node(0).signal(Signal::CONT);
+    let await_report = |node: &Node| {
+        eventually("the split is reported", || {
+            String::from_utf8_lossy(&node.ctl(&["problems"]).stdout).contains("belong to different clusters")
+        });
+    };
+    await_report(cluster.node(0));
+    cluster.start_one(2);
+    cluster.nodes().into_iter().for_each(await_report);
+    cluster.nodes().into_iter().for_each(|node| fill(node, "orders", "quorum", 1));
+}
+
+#[test]
 fn force_reset_keeps_the_last_copy_unless_it_is_told_to_delete_it() {
     let mut cluster = Cluster::start();
     fill(cluster.node(0), "orders", "quorum", 10);

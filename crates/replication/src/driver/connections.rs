@@ -136,20 +136,31 @@ impl Driver {
                 remote_commands::accept(peer, reader, writer, established);
             }
             Ok(Ok((reader, writer, established))) if former_ids.contains(&established.cluster) => {
-                self.refuse_former_member(reader, writer, &established).await;
+                tracing::warn!(
+                    node = established.name,
+                    "refused a node that belongs to the cluster from before the recovery"
+                );
+                self.refuse(reader, writer, established.node, NodeMessage::Forgotten).await;
             }
-            Ok(Ok((mut reader, _writer, established)))
+            Ok(Ok((mut reader, writer, established)))
                 if accepts_any && ![own, [0; 16]].contains(&established.cluster) =>
             {
+                let node = established.node;
                 let former = FormerCluster::of_caller(&mut reader, established, &local).await;
                 if !former.is_some_and(|former| is_looking && self.membership.offer_former_cluster(former)) {
                     tracing::warn!(%peer, error = %HandshakeError::OtherCluster, "inter-node handshake failed");
+                    if !former_ids.is_empty() {
+                        // The handshake has not told the peer that the clusters differ.
+                        self.refuse(reader, writer, node, NodeMessage::Nodes(Vec::new())).await;
+                    }
                 }
             }
             Ok(Ok((reader, writer, established))) => {
                 drop(permit);
-                self.foreign_nodes.lock().remove(established.name.as_str());
-                self.run_link(reader, writer, role, established).await;
+                if self.run_link(reader, writer, role, established).await {
+                    tokio::time::sleep(HANDSHAKE_TIMEOUT / 5).await;
+                    return true;
+                }
             }
             Ok(Err(LinkError::Probe)) => {}
             Ok(Err(error)) => {
@@ -163,13 +174,10 @@ impl Driver {
         false
     }
 
-    /// Tells a node with a former cluster ID that it is not a member. Everything that it sends is discarded.
-    async fn refuse_former_member(&self, mut reader: Reader, writer: Writer, established: &Established) {
-        tracing::warn!(node = established.name, "refused a node that belongs to the cluster from before the recovery");
-        let link = Link::new(established.node, writer);
-        for message in
-            [NodeMessage::Formation(self.membership.formation().announcement().into()), NodeMessage::Forgotten]
-        {
+    /// Announces this cluster to a node of another one, which closes the link at the `last` message. Everything that it sends is discarded.
+    async fn refuse(&self, mut reader: Reader, writer: Writer, node: Id, last: NodeMessage) {
+        let link = Link::new(node, writer);
+        for message in [NodeMessage::Formation(self.membership.formation().announcement().into()), last] {
             link.send(encode_user(message.encode(), Class::User));
         }
         // Closing the socket first could reset the connection before the peer has read the messages.
@@ -198,23 +206,34 @@ impl Driver {
         }
     }
 
-    async fn run_link(self: Arc<Self>, mut reader: Reader, writer: Writer, role: Role, established: Established) {
+    /// Returns whether the link has ended because the peer belongs to another cluster.
+    async fn run_link(
+        self: Arc<Self>,
+        mut reader: Reader,
+        writer: Writer,
+        role: Role,
+        established: Established,
+    ) -> bool {
         let member = MemberId::of(established.node);
         let initiator = if role == Role::Connector { self.peers.node_id() } else { established.node };
         let link = Link::new(initiator, writer);
         let socket_guard = CloseOnDrop(Arc::clone(&link));
         if !self.link_up(&link, &established) {
-            return;
+            return false;
         }
         let mut writing = tokio::spawn(Arc::clone(&link).write());
         let mut inbox = Inbox::default();
         inbox.input(&established.rest);
+        let mut is_same_cluster = None;
         let closed_by_peer = loop {
-            if self.receive_all(member, established.node, &mut inbox).is_none() {
+            if self.receive_all(&established, &mut inbox, &mut is_same_cluster).is_none() {
                 tracing::error!(
                     node = established.name,
                     "cannot decode an inter-node message; closing the inter-node connection"
                 );
+                break false;
+            }
+            if is_same_cluster == Some(false) {
                 break false;
             }
             let mut space = inbox.space();
@@ -233,11 +252,33 @@ impl Driver {
         writing.abort();
         drop(socket_guard);
         self.link_down(&link, &established, closed_by_peer);
+        // A dismissal can make a node without data join the peer's cluster.
+        is_same_cluster == Some(false) && self.membership.is_in_same_cluster(member) != Some(true)
     }
 
     /// Handles all complete messages. Returns `None` if one is malformed.
-    fn receive_all(&self, from: MemberId, node: Id, inbox: &mut Inbox) -> Option<()> {
+    ///
+    /// A node without a cluster passes every handshake, and can then join another cluster than its peer's. The link is therefore checked
+    /// until `is_same_cluster` is known. Only a dismissal is accepted from another cluster.
+    fn receive_all(&self, peer: &Established, inbox: &mut Inbox, is_same_cluster: &mut Option<bool>) -> Option<()> {
+        let (from, node) = (MemberId::of(peer.node), peer.node);
         while let Some((class, bytes)) = inbox.next_message().ok()? {
+            if is_same_cluster.is_none() {
+                *is_same_cluster = self.membership.is_in_same_cluster(from);
+                match *is_same_cluster {
+                    Some(true) => _ = self.foreign_nodes.lock().remove(peer.name.as_str()),
+                    Some(false) => {
+                        if let Ok(cluster::wire::PeerMessage::User(body)) =
+                            cluster::wire::decode(&bytes, from, self.peers.me())
+                            && matches!(NodeMessage::decode(&body), Ok(NodeMessage::Forgotten))
+                        {
+                            self.membership.dismissal_received(from);
+                        }
+                        break;
+                    }
+                    None => {}
+                }
+            }
             self.receive(from, node, class, &bytes)?;
         }
         Some(())

@@ -123,6 +123,7 @@ impl Driver {
         if !peers.add_link(*node, name, link) {
             return false;
         }
+        peers.update(member, |peer| peer.cluster = None);
         tracing::info!(node = name, %member, "node up: this node is now linked to it");
         peers.send(member, &self.status());
         peers.send(member, &membership.introduction(name));

@@ -186,6 +186,12 @@ impl Membership {
         self.formation.receive(node, announcement)
     }
 
+    /// Whether a connected node has announced this node's cluster. `None` while either node has no cluster.
+    pub(crate) fn is_in_same_cluster(&self, member: MemberId) -> Option<bool> {
+        let announced = self.peers.update(member, |peer| peer.cluster)?;
+        (!self.formation.is_forming()).then(|| announced == self.formation.cluster_id())
+    }
+
     /// Notifies a node of its removal from the cluster, unless a group still needs it.
     pub fn dismiss(&self, member: MemberId) {
         let is_needed = self
@@ -193,7 +199,8 @@ impl Membership {
             .ids()
             .filter_map(|group| self.groups.view(group))
             .any(|view| view.configuration.contains(member) || view.configuration.is_empty());
-        if !is_needed {
+        // A removed member may have been recovered as another cluster.
+        if !is_needed && self.is_in_same_cluster(member) != Some(false) {
             self.peers.send(member, &NodeMessage::Forgotten);
         }
     }
