@@ -317,7 +317,7 @@ pub const HISTORY: &str = "history";
 const DIRECTORIES: [&str; 4] = ["log", "snapshots", "segments", STREAMS];
 /// Where the segments of streams are.
 const STREAMS: &str = "streams";
-const FILES: [&str; 13] = [
+const FILES: [&str; 14] = [
     "shard-",
     "replica-",
     "incoming-",
@@ -331,6 +331,7 @@ const FILES: [&str; 13] = [
     QUARANTINE_PREFIX,
     AWAITING_NODES,
     HANDOVER,
+    stream::STARTS_DIRECTORY,
 ];
 /// Exists until the cluster of a new node has reached a majority of its expected size.
 const AWAITING_NODES: &str = "awaiting-nodes";

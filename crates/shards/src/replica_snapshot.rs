@@ -249,20 +249,26 @@ fn restore_streams(
     store: &Store,
     shard_id: ShardId,
     states: &StreamStates,
-    may_resume: bool,
+    is_replicated: bool,
 ) -> io::Result<Vec<QueueId>> {
-    if !may_resume {
+    if !is_replicated {
         remove_checkpoint(store, shard_id)?;
     }
     let mut checkpoint: BTreeMap<QueueId, State> = read_checkpoint(store, shard_id).into_iter().collect();
     let staged = checkpoint.keys().copied().collect();
+    let restore = |queue: QueueId, state: State, staged_end: u64| {
+        if is_replicated {
+            store.streams().detect_lost_start(queue.0, state.generation, state.next_offset.max(staged_end));
+        }
+        store.streams().restore_with_staged(queue.0, state, staged_end)
+    };
     for (queue, state) in states {
         let position = checkpoint.remove(queue).filter(|position| position.generation == state.generation);
-        store.streams().restore_with_staged(queue.0, state.clone(), position.map_or(0, |it| it.next_offset))?;
+        restore(*queue, state.clone(), position.map_or(0, |it| it.next_offset))?;
     }
     // These streams were created after the stored state.
     for (queue, State { next_offset, generation, .. }) in checkpoint {
-        store.streams().restore_with_staged(queue.0, State { generation, ..State::default() }, next_offset)?;
+        restore(queue, State { generation, ..State::default() }, next_offset)?;
     }
     Ok(staged)
 }

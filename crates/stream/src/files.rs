@@ -11,6 +11,7 @@ use storage::{File, FileSystem, TolerantReader};
 
 const SEGMENT: &str = "segment";
 const INDEX: &str = "index";
+const START: &str = "start";
 
 /// Names a segment of a stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,11 +34,11 @@ impl Files {
     }
 
     pub(crate) fn segment(&self, name: Name) -> PathBuf {
-        self.path(name, SEGMENT)
+        self.dir.join(self.file_name(name, SEGMENT))
     }
 
     pub(crate) fn index(&self, name: Name) -> PathBuf {
-        self.path(name, INDEX)
+        self.dir.join(self.file_name(name, INDEX))
     }
 
     /// Opens a segment for reads that verify their data.
@@ -46,9 +47,21 @@ impl Files {
         Ok(TolerantReader::new(self.fs.open(&path)?, &path))
     }
 
-    fn path(&self, name: Name, extension: &str) -> PathBuf {
+    fn file_name(&self, name: Name, extension: &str) -> String {
         let Name { generation, first_offset } = name;
-        self.dir.join(format!("{}-{generation}-{first_offset:020}.{extension}", self.stream))
+        format!("{}-{generation}-{first_offset:020}.{extension}", self.stream)
+    }
+
+    /// Creates, renames or removes the marker of the oldest segment. A rename is synced, because retention then deletes files.
+    pub(crate) fn move_start(&self, from: Option<Name>, to: Option<Name>) -> io::Result<()> {
+        let dir = crate::start::directory(&self.dir);
+        let path = |name| dir.join(self.file_name(name, START));
+        match (from.map(path), to.map(path)) {
+            (None, None) => Ok(()),
+            (None, Some(to)) => self.fs.create_dir(&dir).and_then(|()| self.create(&to)).map(drop),
+            (Some(from), Some(to)) => self.fs.rename(&from, &to).and_then(|()| self.fs.sync_dir(&dir)),
+            (Some(from), None) => self.fs.remove(&from),
+        }
     }
 
     /// Makes a file, in place of one that a write which failed may have left.
@@ -87,6 +100,11 @@ pub(crate) fn segment_of(file: &str) -> Option<(u64, Name)> {
 /// The same of an index.
 pub(crate) fn index_of(file: &str) -> Option<(u64, Name)> {
     name_of(file, INDEX)
+}
+
+/// The stream and the segment that a marker file names.
+pub(crate) fn start_of(file: &str) -> Option<(u64, Name)> {
+    name_of(file, START)
 }
 
 fn name_of(file: &str, extension: &str) -> Option<(u64, Name)> {

@@ -361,7 +361,7 @@ impl Reader {
                     }
                     self.repair_requested = None;
                     let text = format!(
-                        "segment {} is missing. Restore the file, or delete its index file and restart the node to skip its messages",
+                        "segment {} is missing. Start any stopped cluster members, restore the file, or delete its index file and restart the node to skip its messages",
                         path.display()
                     );
                     return Err(io::Error::new(io::ErrorKind::NotFound, text).into());

@@ -286,7 +286,27 @@ impl Stream {
         if let Some(grown) = view.segments.iter_mut().find(|it| it.name == at.segment && it.bytes < at.position) {
             (grown.bytes, grown.last_chunk) = (at.position, None);
         }
+        drop(view);
+        if is_closed && at.offset >= end_offset {
+            self.index_if_missing(&Segment::new(at.segment, at.position), &reader)?;
+        }
         Ok(patched)
+    }
+
+    /// Rebuilds an index that was lost with its segment. Every seek would otherwise scan the segment.
+    fn index_if_missing(&self, segment: &Segment, reader: &TolerantReader) -> io::Result<()> {
+        // Retention takes this lock before it removes a file.
+        let writer = self.writer.lock();
+        if !self.view.lock().has(segment.name) {
+            return Ok(());
+        }
+        let index = match self.files.fs.create(&self.files.index(segment.name)) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Ok(()),
+            created => created?,
+        };
+        drop(writer);
+        segment::verify_and_index(segment, reader, &*index)?;
+        index.sync()
     }
 
     /// `None`: the segment is no longer part of the stream.

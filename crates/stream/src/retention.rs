@@ -84,6 +84,7 @@ impl Stream {
             view.may_shrink() && view.segments.pop_front_if(|first| first.name == segment.name).is_some()
         };
         if is_deleted {
+            self.record_start(None);
             self.writer.lock().close(segment.name);
             self.files.remove(segment.name);
         }

@@ -94,6 +94,7 @@ impl Stream {
                 std::mem::take(&mut view.segments)
             };
             writer.active = None;
+            self.record_start(None);
             for segment in expired.iter().chain(&staged.segments) {
                 writer.close(segment.name);
                 self.files.remove(segment.name);
@@ -122,6 +123,7 @@ impl Stream {
         view.segments.retain(is_kept);
         drop(view);
         staged.iter_mut().for_each(|staged| staged.segments.retain(is_kept));
+        self.record_start(staged.as_ref());
         for writer in staged.iter_mut().map(|staged| &mut staged.writer).chain([&mut *writer]) {
             // Open files would keep their space.
             writer.active = None;

@@ -69,6 +69,8 @@ pub struct Stream {
     pub(crate) staged: Mutex<Option<Staged>>,
     /// The replica that appends has this, and then for a moment `view`.
     pub(crate) writer: Mutex<Writer>,
+    /// The segment that the marker file names. It is locked after `writer` and before `view`.
+    pub(crate) start: Mutex<Option<Name>>,
     pub(crate) view: Mutex<View>,
     pub(crate) tracking: Mutex<Tracking>,
     /// Held during a sync. A concurrent sync would find no unsynced files, and return before the data is durable.
@@ -166,6 +168,7 @@ impl Stream {
             repairs,
             staged: Mutex::default(),
             writer: Mutex::default(),
+            start: Mutex::default(),
             view: Mutex::default(),
             tracking: Mutex::default(),
             syncing: Mutex::default(),
@@ -250,6 +253,7 @@ impl Stream {
             view.take_waiting()
         };
         waiting.into_iter().for_each(Waker::wake);
+        self.record_start(None);
         self.end_copy();
     }
 
@@ -351,6 +355,7 @@ impl Stream {
         let mut unsynced = self.writer.lock().take_unsynced();
         unsynced.extend(self.staged.lock().iter_mut().flat_map(|staged| staged.writer.take_unsynced()));
         unsynced.iter().try_for_each(|(_, file)| file.sync())?;
+        self.record_start(self.staged.lock().as_ref());
         Ok(!unsynced.is_empty())
     }
 }

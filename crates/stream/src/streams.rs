@@ -28,6 +28,8 @@ pub struct Streams {
     pub(crate) found: Mutex<FxHashMap<u64, Found>>,
     /// Where the previous run began the segments of streams that the log will create again.
     replayed_starts: Mutex<FxHashMap<u64, Vec<u64>>>,
+    /// The markers of the streams that have not been opened yet.
+    starts: Mutex<FxHashMap<u64, Name>>,
     unwritten_bytes: Arc<AtomicUsize>,
     pub(crate) repairs: Arc<Repairs>,
 }
@@ -59,6 +61,7 @@ impl Streams {
         }
         let found = found.into_iter().map(|(stream, segments)| (stream, segments.into_iter().collect())).collect();
         Ok(Self {
+            starts: Mutex::new(crate::start::load(&*fs, dir)),
             fs,
             dir: dir.into(),
             streams: RwLock::default(),
@@ -79,6 +82,7 @@ impl Streams {
             let new =
                 Stream::new(stream, self.files(stream), Arc::clone(&self.unwritten_bytes), Arc::clone(&self.repairs));
             new.writer.lock().replayed_starts = self.replayed_starts.lock().remove(&stream).unwrap_or_default();
+            *new.start.lock() = self.starts.lock().remove(&stream);
             Arc::new(new)
         };
         Arc::clone(self.streams.write().entry(stream).or_insert_with(new))
@@ -121,7 +125,10 @@ impl Streams {
     /// A segment cannot be read or truncated.
     pub fn restore_with_staged(&self, stream: u64, state: State, staged_end: u64) -> io::Result<()> {
         let found = self.found.lock().remove(&stream).unwrap_or_default();
-        self.of(stream).restore_with_staged(&found, state, staged_end)
+        let stream = self.of(stream);
+        stream.restore_with_staged(&found, state, staged_end)?;
+        stream.record_start(stream.staged.lock().as_ref());
+        Ok(())
     }
 
     /// Whether an earlier run left streams that were not restored.
@@ -140,6 +147,9 @@ impl Streams {
     pub fn forget_others(&self) {
         let found = std::mem::take(&mut *self.found.lock());
         found.into_iter().for_each(|(stream, segments)| self.remove(stream, &segments));
+        for (stream, start) in self.starts.lock().drain() {
+            _ = self.files(stream).move_start(Some(start), None);
+        }
     }
 
     /// Removes the files of a previous run, and remembers where its segments began.

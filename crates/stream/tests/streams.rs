@@ -674,6 +674,27 @@ fn a_bad_block_without_another_copy_is_neither_skipped_nor_reported_as_lost() {
 }
 
 #[test]
+fn only_retention_is_reported_as_retention_to_other_replicas() {
+    let fs = SimFs::new(1);
+    let streams = restart(&fs, &replica(&fs, 2000));
+    let (stream, state) = (streams.of(7), streams.of(7).state());
+    stream.configure(Settings { segment_bytes: 2000, max_bytes: Some(8000), ..Settings::default() });
+    assert!(stream.retain(0).expect("the disk works") > 0);
+    let (first, oldest) = (stream.status().first_offset, segment_paths(&fs).remove(0));
+    fs.kill_process();
+    [oldest.with_extension("index"), oldest].iter().for_each(|path| fs.remove(path).expect("it exists"));
+
+    // The second start must still know of the loss.
+    for _ in 0..2 {
+        let streams = open(&fs);
+        streams.detect_lost_start(7, state.generation, state.next_offset);
+        streams.restore_with_staged(7, state.clone(), 0).expect("the disk works");
+        assert_eq!(streams.of(7).supply(0).expect("the disk works"), Supply::Expired(first));
+        assert!(matches!(streams.of(7).supply(first), Ok(Supply::Corrupt(_))));
+    }
+}
+
+#[test]
 fn a_catch_up_continues_after_expired_segments_are_deleted() {
     let source = replica(&SimFs::new(2), 2000).of(7);
     (0..60).for_each(|_| append(&source, 10, 6));

@@ -10,6 +10,7 @@ mod catch_up_and_repair;
 mod clocks;
 mod damage_of_clusters;
 mod delayed_actions;
+mod deleted_stream_files;
 mod delivery_flow;
 mod discarded;
 mod disk_space;

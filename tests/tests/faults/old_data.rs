@@ -350,6 +350,18 @@ fn term_starts_and_the_record_of_a_truncation_are_read() {
     assert!(!cluster.node(0).log().contains("cannot read"), "{}", cluster.node(0).log());
 }
 
+/// Each of the three messages of `events` had its own segment. The first segment and its index were deleted on node `a`.
+#[test]
+fn the_recorded_start_of_a_stream_is_read() {
+    let cluster = Cluster::start_as(WITH_STREAMS, |number, setup| {
+        unpack("stream-starts", NAMES[number], setup.data_dir.as_ref().expect("each node has a directory"));
+    });
+    eventually("the node repairs the stream", || cluster.node(0).log().contains("repaired corrupt or missing"));
+    let mut client = StreamClient::open(cluster.node(0));
+    client.subscribe(0, "events", OffsetSpec::First, 10, &[]);
+    assert_eq!(client.messages(3).iter().map(|(offset, _)| *offset).collect::<Vec<_>>(), [0, 1, 2]);
+}
+
 /// Four nodes kept three replicas per shard. Node `d` has a tombstone for the shard of `events`.
 #[test]
 fn closed_replicas_reopen_from_their_tombstones() {

@@ -9,10 +9,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use queue::QueueId;
 use replication::PeerRequest;
-use stream::{Defect, Patched, Stream};
+use stream::{Defect, Patched, Stream, Supply};
 
 use crate::context::integrity_state::Subject;
+use crate::fetch::Fetcher;
 use crate::shards::Shards;
 
 /// How long a node may take to send chunks before the next node is asked. Readers wait meanwhile.
@@ -41,6 +43,17 @@ async fn repair(shards: &Shards, id: u64, stream: &Arc<Stream>, offset: u64) -> 
     let Some(mut defect) = blocking(stream, move |stream| stream.find_defect(offset)).await? else { return Ok(()) };
     let (first, path) = (defect.offset, stream.path_of(offset).unwrap_or_default());
     let subject = Subject::Stream { id, offset };
+    if let Some(next) = end_of_unrepairable_start(shards, stream, first).await? {
+        tracing::error!(
+            stream = id,
+            offset = first,
+            "the oldest files of a stream are missing, and no other node retains their first messages; consumers skip them"
+        );
+        let stream = Arc::clone(stream);
+        crate::context::blocking(move || stream.skip_lost_start(first, next)).await;
+        shards.integrity().forget(&subject);
+        return Ok(());
+    }
     shards.integrity().found(subject.clone(), path, &describe_chunk(first, defect.is_unreadable));
     while let Some(rest) = patch_from_any_node(shards, id, stream, defect).await? {
         defect = rest;
@@ -48,6 +61,28 @@ async fn repair(shards: &Shards, id: u64, stream: &Arc<Stream>, offset: u64) -> 
     tracing::warn!(stream = id, offset = first, "repaired corrupt or missing stream chunks from another node");
     shards.integrity().resolved(&subject);
     Ok(())
+}
+
+/// If the oldest files of a stream are missing from `offset` on, and no member retains that offset, returns the next offset that a
+/// member may have.
+async fn end_of_unrepairable_start(shards: &Shards, stream: &Arc<Stream>, offset: u64) -> io::Result<Option<u64>> {
+    if !blocking(stream, move |stream| Ok(stream.has_lost_start(offset))).await? {
+        return Ok(None);
+    }
+    let (id, peers) = (QueueId(stream.id()), shards.peers());
+    if peers.members().iter().all(|member| *member == peers.me()) {
+        return Ok(Some(u64::MAX));
+    }
+    let owner = shards.table().shard_ids().find_map(|shard_id| {
+        shards
+            .with_replica(shard_id, |it| it.state().queues.logged_queue(id).map(|_| (shard_id, it.state().applied)))?
+    });
+    let Some((shard_id, index)) = owner else { return Ok(None) };
+    let fetcher = Fetcher { context: Arc::clone(shards.context()), shard_id, index, preferred: None };
+    Ok(match fetcher.chunks(id, offset).await {
+        Supply::Expired(next) | Supply::Corrupt(next) => Some(next),
+        Supply::Chunks { .. } | Supply::Unavailable => None,
+    })
 }
 
 /// The detail of a finding in a stream.

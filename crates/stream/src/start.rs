@@ -1,0 +1,100 @@
+//! Records which segment is the oldest of a stream, so that a replica can tell lost files from retention.
+//!
+//! The record is the name of an empty marker file, `STREAM-GENERATION-OFFSET.start`. Retention renames the marker before it deletes
+//! a segment. Without a marker, the stream starts with its oldest file.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use rustc_hash::FxHashMap;
+use storage::FileSystem;
+
+use crate::files::{Name, start_of};
+use crate::segment::Segment;
+use crate::staging::Staged;
+use crate::stream::Stream;
+use crate::streams::Streams;
+
+/// The directory of the markers. It is next to the directory of the segments, so that it survives their manual deletion.
+pub const STARTS_DIRECTORY: &str = "stream-starts";
+
+pub(crate) fn directory(segments_dir: &Path) -> PathBuf {
+    segments_dir.with_file_name(STARTS_DIRECTORY)
+}
+
+/// Reads the markers of all streams. If a stream has several, the newest counts.
+pub(crate) fn load(fs: &dyn FileSystem, segments_dir: &Path) -> FxHashMap<u64, Name> {
+    let (dir, mut starts) = (directory(segments_dir), FxHashMap::default());
+    let files = fs.list(&dir).unwrap_or_default();
+    let mut markers: Vec<_> = files.iter().filter_map(|file| Some((start_of(&file.name)?, &file.name))).collect();
+    markers.sort_unstable();
+    for ((stream, name), file) in markers.into_iter().rev() {
+        if *starts.entry(stream).or_insert(name) != name {
+            _ = fs.remove(&dir.join(file));
+        }
+    }
+    starts
+}
+
+impl Streams {
+    /// Registers the offsets between a stream's marker and its oldest file as a missing segment, which other replicas can repair.
+    /// Call it before the stream is restored up to the offset `end`.
+    pub fn detect_lost_start(&self, stream: u64, generation: u64, end: u64) {
+        let start = *self.of(stream).start.lock();
+        let Some(start) = start.filter(|it| it.generation == generation && it.first_offset < end) else { return };
+        let mut found = self.found.lock();
+        let segments = found.entry(stream).or_default();
+        let position = segments.partition_point(|(name, _)| name.generation < generation);
+        if segments.get(position).is_none_or(|(oldest, _)| *oldest > start) {
+            segments.insert(position, (start, 0));
+        }
+    }
+}
+
+impl Stream {
+    /// Moves the marker to the oldest segment. The caller must not hold the lock of the view.
+    pub(crate) fn record_start(&self, staged: Option<&Staged>) {
+        let mut recorded = self.start.lock();
+        let oldest = self.view.lock().segments.front().or_else(|| staged?.segments.first()).map(|it| it.name);
+        if *recorded == oldest {
+            return;
+        }
+        let previous = std::mem::replace(&mut *recorded, oldest);
+        if let Err(error) = self.files.move_start(previous, oldest) {
+            // Retention must work on a full disk. The next sync creates the marker again.
+            tracing::debug!(stream = self.id, %error, "cannot record the first offset of a stream");
+            _ = self.files.move_start(previous, None);
+            _ = self.files.move_start(recorded.take(), None);
+        }
+    }
+
+    /// Whether the oldest segment starts at `offset`, and both of its files are missing.
+    #[must_use]
+    pub fn has_lost_start(&self, offset: u64) -> bool {
+        let oldest = self.view.lock().segments.front().map(|it| it.name).filter(|name| name.first_offset == offset);
+        let is_missing =
+            |path: PathBuf| self.files.fs.open(&path).is_err_and(|it| it.kind() == io::ErrorKind::NotFound);
+        oldest.is_some_and(|name| is_missing(self.files.segment(name)) && is_missing(self.files.index(name)))
+    }
+
+    /// Gives up the offsets of a [lost start](Self::has_lost_start) from `offset` to `next`, because no replica supplies them.
+    /// Requests the repair of the rest of that segment.
+    pub fn skip_lost_start(&self, offset: u64, next: u64) {
+        let (staged, mut writer) = (self.staged.lock(), self.writer.lock());
+        // A catch-up has its own list of the segments. The repair is attempted again later.
+        if staged.is_some() || !self.has_lost_start(offset) {
+            return;
+        }
+        let mut view = self.view.lock();
+        let Some(lost) = view.segments.pop_front_if(|oldest| oldest.first_offset() == offset) else { return };
+        if next < view.first_offset() {
+            let mut rest = Segment::new(Name { first_offset: next, ..lost.name }, 0);
+            rest.is_sealed = true;
+            view.segments.push_front(rest);
+            self.repairs.report(self.id, next);
+        }
+        drop(view);
+        writer.close(lost.name);
+        self.record_start(None);
+    }
+}

@@ -1,0 +1,74 @@
+//! A node whose oldest stream files were deleted by hand does not take that for retention.
+
+use std::fs;
+use std::ops::Range;
+
+use amq_protocol::protocol::confirm;
+use amq_protocol::types::AMQPValue;
+use warrenmq_tests::cluster::Cluster;
+use warrenmq_tests::methods::{consume, qos, queue_declare, table, text};
+use warrenmq_tests::{Node, Wire, With, eventually};
+
+use crate::catch_up_and_repair::{BODY_BYTES, CONFIG, assert_has_all, await_compaction, body, files, scrub};
+
+const MESSAGES_PER_SEGMENT: usize = 10;
+const COUNT: usize = 250;
+
+fn start() -> Cluster {
+    let cluster = Cluster::start_with(CONFIG);
+    let size = AMQPValue::LongLongInt((MESSAGES_PER_SEGMENT * BODY_BYTES) as i64);
+    let arguments = table([("x-queue-type", text("stream")), ("x-stream-max-segment-size-bytes", size)]);
+    // Every node must know the segment size before the first message.
+    for node in cluster.nodes() {
+        Wire::open(node).call(queue_declare("stream").with(|m| (m.durable, m.arguments) = (true, arguments.clone())));
+    }
+    cluster
+}
+
+fn fill(node: &Node, numbers: Range<usize>) {
+    let mut client = Wire::open(node);
+    client.call(confirm::Select::default());
+    for (tag, number) in (1..).zip(numbers) {
+        client.publish("", "stream", body(number));
+        client.all_confirmed(tag..=tag);
+    }
+}
+
+fn restart_without_segments(cluster: &mut Cluster, node: usize, segments: usize) {
+    let dir = cluster.node(node).data_dir().join("streams");
+    cluster.stop(node);
+    files(&dir, "").iter().take(2 * segments).for_each(|path| fs::remove_file(path).expect("the file exists"));
+    cluster.start_one(node);
+}
+
+#[test]
+fn the_files_are_fetched_from_other_nodes() {
+    let mut cluster = start();
+    fill(cluster.node(0), 0..COUNT);
+    await_compaction(cluster.node(0));
+    for segments in [3, COUNT] {
+        restart_without_segments(&mut cluster, 0, segments);
+        eventually("the node repairs the stream", || cluster.node(0).log().contains("repaired corrupt or missing"));
+        assert_has_all(cluster.node(0), "stream", COUNT);
+    }
+}
+
+#[test]
+fn only_the_messages_that_every_node_lacks_are_skipped() {
+    let mut cluster = start();
+    fill(cluster.node(0), 0..COUNT);
+    cluster.nodes().into_iter().for_each(|node| assert_has_all(node, "stream", COUNT));
+    cluster.nodes().into_iter().for_each(await_compaction);
+    for node in [1, 2] {
+        let all = files(&cluster.node(node).data_dir().join("streams"), "");
+        all[..2].iter().for_each(|path| fs::remove_file(path).expect("the file exists"));
+    }
+    restart_without_segments(&mut cluster, 0, 3);
+    let node = cluster.node(0);
+    eventually("the node repairs the stream", || node.log().contains("repaired corrupt or missing"));
+    let mut client = Wire::open(node);
+    client.call(qos(1));
+    client.call(consume("stream", "tag").with(|m| m.arguments = table([("x-stream-offset", text("first"))])));
+    assert_eq!(client.delivery().text().parse(), Ok(MESSAGES_PER_SEGMENT));
+    assert!(scrub(node).contains("Not repaired: 0"));
+}
