@@ -154,6 +154,7 @@ pub(crate) struct Group {
     commit_written: u64,
     /// The ticks since the last periodic write of the commit index.
     ticks_since_commit: u32,
+    recent_commit: election::RecentCommit,
     /// The configuration that the leader works towards, once the application has set one.
     desired: Option<Desired>,
     /// The voter that should lead, if one was set.

@@ -162,6 +162,7 @@ impl Group {
             election_timeout: 0,
             commit_written,
             ticks_since_commit: 0,
+            recent_commit: super::election::RecentCommit::default(),
             desired: None,
             assigned_leader: None,
             inherited: (!is_new).then_some(Inherited { last, is_protected: false }),

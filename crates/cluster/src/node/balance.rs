@@ -176,8 +176,6 @@ impl Node {
         let is_good = |member| member == self.me || self.may_lead(member) && reaches(member);
         let preferred = group.preferred_leader(is_good)?;
         let long_enough = self.peers.good_for(preferred, now) >= self.config.balance_after;
-        // It must have all, so that the move takes one round.
-        let near = group.matched(preferred).is_some_and(|matched| matched + 1024 >= group.last());
-        (preferred != self.me && long_enough && near).then_some(preferred)
+        (preferred != self.me && long_enough && group.can_take_over(preferred)).then_some(preferred)
     }
 }

@@ -261,3 +261,34 @@ fn a_metadata_snapshot_is_sent_again_after_a_full_disk() {
     scenario.world.hosts[ABSENT].fs.set_capacity(u64::MAX);
     scenario.until(TIMEOUT_MS, "the snapshot is not sent again", |scenario| installed(scenario) == 1);
 }
+
+#[test]
+fn a_shard_stays_available_while_its_preferred_leader_catches_up() {
+    let (mut scenario, queue) = Scenario::with_one_queue(5);
+    let group = group_of(queue);
+    let view = |scenario: &Scenario, host| scenario.world.process(host)?.node.groups().view(group);
+    let leads = |scenario: &Scenario, host| view(scenario, host).is_some_and(|view| view.leading);
+    // The leaders are balanced after this much simulated time.
+    scenario.pass(7000);
+    let [preferred, one, other] = scenario.roles(queue);
+    scenario.world.crash(preferred, false);
+    scenario.world.hosts[preferred].start_at = u64::MAX;
+    scenario.fill(one, queue, 6000);
+    // Restarted nodes read the missed entries from their disks, under the rate limit.
+    scenario.world.crash(one, false);
+    scenario.world.crash(other, false);
+    scenario.until(TIMEOUT_MS, "no leader is elected", |it| leads(it, one) || leads(it, other));
+    scenario.pass(7000);
+    let [leader, ..] = scenario.roles(queue);
+    let end = view(&scenario, leader).map(|view| view.last);
+    scenario.world.hosts[preferred].start_at = scenario.world.now;
+    let started = scenario.world.now;
+    scenario.until(2 * TIMEOUT_MS, "the follower does not catch up", |it| {
+        let has_caught_up = view(it, preferred).map(|view| view.last) >= end;
+        let process = it.world.process(leader).expect("the node runs");
+        assert!(has_caught_up || process.within(|it| it.node.groups().has_lease(group)), "the shard is unavailable");
+        has_caught_up
+    });
+    assert!(scenario.world.now > started + 6000, "the catch-up ended before the leaders were balanced");
+    scenario.until(TIMEOUT_MS, "the leadership does not return", |it| leads(it, preferred));
+}
