@@ -123,7 +123,7 @@ impl Node {
         let table = ShardTable::new(memory_shards, settings.durable_shards, wanted.has_links());
         let peers =
             Arc::new(Peers::new(wanted.clone(), store.node_id(), run, store.snapshots().clone(), admin_requests));
-        let groups = Groups::new(Arc::clone(&peers), table, &store, settings.max_message_bytes);
+        let groups = Groups::new(Arc::clone(&peers), table, &store);
         groups.limit_log_catch_up(settings.integrity.catch_up_bytes_per_second);
         let (membership, direct_replies) = (Arc::new(Membership::load(groups, store.snapshots())?), Arc::default());
         let driver = Arc::new(Driver::new(Arc::clone(&membership), Arc::clone(&direct_replies)));

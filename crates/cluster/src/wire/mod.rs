@@ -22,8 +22,8 @@ pub use snapshot::{MAX_HAVE_BYTES, SnapshotMessage};
 /// The version of this encoding.
 pub const WIRE_VERSION: u16 = 1;
 
-/// Largest message. An append message holds at most one entry beyond [`crate::Config::append_bytes`].
-pub const MAX_MESSAGE_BYTES: usize = 160 << 20;
+/// The largest inter-node message. It has room for a body of 512 MiB, which a node can have stored before it formed a cluster.
+pub const MAX_MESSAGE_BYTES: usize = 544 << 20;
 
 /// Most raft messages in one frame: a node has a few dozen groups.
 pub const MAX_BATCH: usize = 4096;

@@ -31,12 +31,13 @@ use crate::metadata_handle::MetadataHandle;
 use crate::peers::Peers;
 use crate::table::ShardTable;
 
-/// The largest message body in a cluster. It equals the default limit of a single node.
+/// The largest message body that a cluster accepts from a client. It equals the default limit of a single node.
 pub const MAX_MESSAGE_BYTES: u64 = 128 << 20;
 /// A replica logs the messages of an incoming snapshot under its group's number plus this offset.
 pub const INCOMING_GROUP_OFFSET: u32 = 1 << 16;
-/// The room in a log entry for everything except its message body.
-const ENTRY_OVERHEAD_BYTES: usize = 1 << 20;
+/// The largest log entry. It leaves room for the other entries of an append message. It must not depend on `max_message_size`: a leader
+/// also logs messages that were accepted by another node, or under an earlier configuration.
+const MAX_ENTRY_BYTES: usize = cluster::wire::MAX_MESSAGE_BYTES - (8 << 20);
 /// How often a starting node checks whether it has replayed its log.
 const REPLAY_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The Raft tick of a node without links. It only retries writes that the log has refused.
@@ -53,7 +54,6 @@ pub struct Groups {
     metadata: Arc<MetadataHandle>,
     log: Log,
     log_host: Arc<LogHost>,
-    max_entry_bytes: usize,
     /// `None` until this node is in a cluster. A turn of one group holds the read lock and the group's own lock. A turn of all
     /// groups holds the write lock. Locked before everything in `peers` and `table`.
     node: RwLock<Option<Node>>,
@@ -70,8 +70,7 @@ pub struct Groups {
 
 impl Groups {
     /// Subscribes to the completed writes of `store`. The groups open when the node joins its cluster.
-    pub fn new(peers: Arc<Peers>, table: ShardTable, store: &Store, max_message_bytes: u64) -> Arc<Self> {
-        let max_message_bytes = usize::try_from(max_message_bytes).unwrap_or(usize::MAX);
+    pub fn new(peers: Arc<Peers>, table: ShardTable, store: &Store) -> Arc<Self> {
         let groups = Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
             runtime: Handle::current(),
@@ -81,7 +80,6 @@ impl Groups {
             table: Arc::new(table),
             log: store.log().clone(),
             log_host: Arc::new(LogHost::new(store.log().clone())),
-            max_entry_bytes: max_message_bytes.saturating_add(ENTRY_OVERHEAD_BYTES),
             node: RwLock::default(),
             deadline_changed: Notify::new(),
             term_starts: Arc::new(StoredTermStarts::new(store.snapshots().clone())),
@@ -96,8 +94,7 @@ impl Groups {
     /// Opens the groups. `prepare` runs before their first turn.
     pub(crate) fn open(&self, starts: &[GroupStart], prepare: impl FnOnce(&mut Node)) -> Result<(), ClusterError> {
         let peers = &self.peers;
-        let mut config =
-            Config { seed: peers.incarnation(), max_entry_bytes: self.max_entry_bytes, ..Config::default() };
+        let mut config = Config { seed: peers.incarnation(), max_entry_bytes: MAX_ENTRY_BYTES, ..Config::default() };
         config.tick =
             if peers.has_links() { peers.election_timeout() / config.election_ticks } else { SINGLE_NODE_TICK };
         // The lock precedes the first write, whose completion must find the node.

@@ -14,7 +14,7 @@ use super::Peers;
 use crate::wire::{NodeMessage, PeerRequest};
 
 /// The largest response that is accepted: a message of the maximum size, and the messages before it in the same response.
-const MAX_RESPONSE_BYTES: usize = 160 << 20;
+const MAX_RESPONSE_BYTES: usize = cluster::wire::MAX_MESSAGE_BYTES;
 const PIECE_BYTES: usize = 128 << 10;
 /// A response pauses while the link's outbox is larger, so that deliveries do not queue behind it.
 const MAX_WAITING_BYTES: usize = 1 << 20;

@@ -163,7 +163,7 @@ impl Replica {
             let result = state.group.propose(entries, |position| positions.push_back(position));
             if let Err(ProposeError::Size) = result {
                 let shard = state.id.0;
-                tracing::error!(shard, "entry is too large for the write-ahead log; transferring leadership");
+                tracing::error!(shard, "entry is too large for the write-ahead log; the shard is blocked");
             }
             result
         });
