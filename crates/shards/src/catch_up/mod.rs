@@ -182,7 +182,7 @@ impl Transfers {
             GroupEvent::SnapshotDropped { snapshot } => {
                 let streams = state.context.store().streams();
                 if let Some(Receiving::Full(full)) = self.receiving.take_if(|it| it.snapshot() == Some(snapshot)) {
-                    full.streams.discard(streams);
+                    full.discard(state.reader.log(), streams);
                 }
                 if let Some(arrived) = self.arrived.take_if(|arrived| arrived.snapshot == snapshot) {
                     arrived.streams.into_iter().for_each(|received| received.discard(streams));
@@ -358,11 +358,20 @@ impl Transfers {
         };
         state.context.integrity().count_received(piece.len() as u64);
         if let Err(error) = incoming.take(piece, last, state.context.store().streams(), submit) {
-            tracing::error!(group = %state.group.id(), %error, "snapshot transfer aborted");
-            self.receiving = None;
-            return;
+            return self.abort_full_transfer(&error, state);
         }
         self.acknowledge(state);
+    }
+
+    /// Frees the data of the incoming full transfer. The leader starts it again after a delay.
+    fn abort_full_transfer(&mut self, error: &dyn std::error::Error, state: &ReplicaState) {
+        let Some(Receiving::Full(full)) = self.receiving.take_if(|it| matches!(it, Receiving::Full(_))) else { return };
+        let group = state.group.id();
+        tracing::error!(%group, %error, "snapshot transfer aborted");
+        if let Some(snapshot) = full.snapshot {
+            state.group.with_node(|node, now| node.snapshot_store_failed(group, snapshot, now));
+        }
+        full.discard(state.reader.log(), state.context.store().streams());
     }
 
     /// Messages of a full transfer are on disk.
@@ -379,10 +388,7 @@ impl Transfers {
 
     /// The log has no space for the messages of a full transfer. The sender tries again later.
     pub(crate) fn incoming_failed(&mut self, error: &StorageError, state: &ReplicaState) {
-        let failed = self.receiving.take_if(|receiving| matches!(receiving, Receiving::Full(_)));
-        if let Some(snapshot) = failed.and_then(|receiving| receiving.snapshot()) {
-            Self::report_store_failure(snapshot, error, state);
-        }
+        self.abort_full_transfer(error, state);
         let group = incoming_group(state.group.id());
         self.last_index = state.reader.log().status(group).map_or(Index(0), |status| status.last);
         state.reader.log().resume(group);

@@ -28,7 +28,7 @@ use durable::{Reader, follower_settings};
 use queue::{Chunk, ChunkKind, Marks, MessageRef, QueueId, Stamp};
 use runtime::background;
 use rustc_hash::FxHashMap;
-use storage::{File, FileId, FileKind, FileSystem, Index, Location, varint};
+use storage::{File, FileId, FileKind, FileSystem, Index, Location, Log, varint};
 use stream::Streams;
 
 use self::streams::{IncomingStreams, MARK, OutgoingStreams};
@@ -298,10 +298,13 @@ pub(crate) struct Incoming {
     has_last_piece: bool,
 }
 
-/// A transfer is malformed, or its streams cannot be stored.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("cannot decode the snapshot received from another node")]
-pub(crate) struct InvalidTransfer;
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TransferError {
+    #[error("cannot decode the snapshot received from another node")]
+    Malformed,
+    #[error("cannot store a stream received from another node: {0}")]
+    Stream(#[from] io::Error),
+}
 
 impl Incoming {
     pub(crate) fn new(snapshot: SnapshotId) -> Self {
@@ -315,22 +318,19 @@ impl Incoming {
         last: bool,
         streams: &Streams,
         mut log: impl FnMut(Bytes) -> Index,
-    ) -> Result<(), InvalidTransfer> {
+    ) -> Result<(), TransferError> {
         self.received += piece.len() as u64;
         self.has_last_piece = last;
         self.input.extend_from_slice(piece);
         loop {
             if self.streams.has_partial_segment() || self.input.starts_with(&MARK) {
-                let has_progressed = self.streams.receive(streams, &mut self.input).map_err(|error| {
-                    tracing::error!(%error, "cannot store a stream received from another node");
-                    InvalidTransfer
-                })?;
+                let has_progressed = self.streams.receive(streams, &mut self.input)?;
                 if has_progressed { continue } else { break }
             }
             let Some(length) = self.input.first_chunk() else { break };
             let length = u32::from_le_bytes(*length) as usize;
             if length > MAX_PART_BYTES {
-                return Err(InvalidTransfer);
+                return Err(TransferError::Malformed);
             }
             if self.input.len() < 4 + length {
                 break;
@@ -342,12 +342,12 @@ impl Incoming {
                 continue;
             }
             let mut rest = &part[..];
-            let runs = read_runs(&mut rest).ok_or(InvalidTransfer)?;
+            let runs = read_runs(&mut rest).ok_or(TransferError::Malformed)?;
             let index = log(part.slice_ref(rest));
             self.unwritten.push_back((index, runs));
         }
         let is_truncated = !self.input.is_empty() || self.streams.has_partial_segment();
-        if last && is_truncated { Err(InvalidTransfer) } else { Ok(()) }
+        if last && is_truncated { Err(TransferError::Malformed) } else { Ok(()) }
     }
 
     /// Records the location of a written entry. Returns the bytes to retain, which are 0 for an entry of another
@@ -363,6 +363,16 @@ impl Incoming {
         bytes
     }
 
+    /// Frees the disk space of an aborted transfer.
+    pub(crate) fn discard(self, log: &Log, streams: &Streams) {
+        for chunk in self.chunks.values().flatten() {
+            if let FileKind::Log(file) = FileId::from_raw(chunk.file).kind() {
+                log.release(file, u64::from(chunk.bytes));
+            }
+        }
+        self.streams.discard(streams);
+    }
+
     /// Whether all received entries are on disk.
     pub(crate) fn is_settled(&self) -> bool {
         self.unwritten.is_empty()
@@ -374,9 +384,10 @@ impl Incoming {
     }
 
     /// Returns the replica's new state, with the local locations of its messages.
-    pub(crate) fn finish(self) -> Result<(Restored, IncomingStreams), InvalidTransfer> {
-        let mut restored = replica_snapshot::decode(&self.state.ok_or(InvalidTransfer)?, |_| follower_settings())
-            .ok_or(InvalidTransfer)?;
+    pub(crate) fn finish(self) -> Result<(Restored, IncomingStreams), TransferError> {
+        let mut restored =
+            replica_snapshot::decode(&self.state.ok_or(TransferError::Malformed)?, |_| follower_settings())
+                .ok_or(TransferError::Malformed)?;
         let queues: Vec<QueueId> = restored.shard.queues().map(|(queue, _)| queue).collect();
         for queue in queues {
             let runs = self.chunks.get(&queue).map_or(&[][..], Vec::as_slice);
