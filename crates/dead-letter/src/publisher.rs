@@ -40,8 +40,9 @@ struct Sent {
     /// The type of the queue that a dead letter leaves.
     kind: Option<QueueKind>,
     due: PendingDeadLetter,
-    /// It is retried if a target rejects it.
     is_at_least_once: bool,
+    /// It is retried if a target rejects it.
+    retries_rejection: bool,
     /// It is retried because it was not sent to all of its targets.
     is_incomplete: bool,
     /// Its queue knows: it went on to another one of the same shard.
@@ -170,7 +171,10 @@ impl DeadLetterPublisher {
             let is_at_least_once = record.settings.dead_letter_strategy == Some(DeadLetterStrategy::AtLeastOnce)
                 || (is_removed && record.settings.dead_letter_exchange.is_none());
             let name = sent.len() as u64 + 1;
-            self.outlet.name_each_target(is_at_least_once || is_exhausted, &due.letter.accepted_by);
+            // A leader rejects an entry that is larger than a log file if its disk has no room. The margin covers added headers.
+            let may_lack_space = due.letter.message.len() > shards.settings().log_file_bytes as usize / 2;
+            let retries_rejection = is_at_least_once || may_lack_space;
+            self.outlet.name_each_target(retries_rejection || is_exhausted, &due.letter.accepted_by);
             let is_postponed = Cell::new(false);
             let is_skipped = |target: &QueueRecord| {
                 let is_accepted = due.letter.accepted_by.contains(&target.id);
@@ -187,7 +191,7 @@ impl DeadLetterPublisher {
             let is_moved = reached == Reached::NextRange;
             let kind = record.delays.is_none().then_some(record.kind);
             let (keys, targets) = (std::mem::take(&mut self.outlet.keys), self.outlet.take_targets());
-            sent.push(Sent { kind, due, is_at_least_once, is_incomplete, is_moved, keys, targets });
+            sent.push(Sent { kind, due, is_at_least_once, retries_rejection, is_incomplete, is_moved, keys, targets });
         }
         if let Some(last) = sent.last().filter(|_| self.outlet.is_step_full()) {
             self.step_turns.push(turn);
@@ -272,13 +276,13 @@ impl DeadLetterPublisher {
         let mut done: BTreeMap<(ShardSlot, QueueId), Intervals> = BTreeMap::new();
         let mut failed: BTreeMap<ShardSlot, Vec<FailedLetter>> = BTreeMap::new();
         for (name, sent) in (1..).zip(self.sent.remove(&turn).unwrap_or_default()) {
-            let Sent { kind, due, is_at_least_once, is_incomplete, is_moved, keys, targets } = sent;
+            let Sent { kind, due, is_at_least_once, retries_rejection, is_incomplete, is_moved, keys, targets } = sent;
             let Letter { queue, sequence, reason, mut accepted_by, .. } = due.letter;
             let is_refused = refused.contains(&name) || targets.iter().any(|(_, name)| refused.contains(name));
             let vhost = if keys.is_empty() { None } else { self.shards.directory().vhost_of(queue) };
             self.outlet.look_after_keys(keys, vhost.as_deref(), is_refused || is_incomplete);
-            if is_incomplete || (is_at_least_once && is_refused) {
-                let is_final = |name: &u64| !is_at_least_once || !refused.contains(name);
+            if is_incomplete || ((retries_rejection || is_moved) && is_refused) {
+                let is_final = |name: &u64| !retries_rejection || !refused.contains(name);
                 accepted_by.extend(targets.iter().filter(|(_, name)| is_final(name)).map(|(target, _)| target));
                 failed.entry(due.shard).or_default().push(FailedLetter { queue, sequence, accepted_by });
             } else if !is_moved {

@@ -93,9 +93,13 @@ impl Environment for NodeEnvironment<'_> {
         self.context.is_log_full()
     }
 
+    fn needs_own_file(&self, bytes: u64) -> bool {
+        bytes > u64::from(self.context.settings().log_file_bytes)
+    }
+
     fn has_space_for(&self, bytes: u64) -> bool {
         let (store, file_bytes) = (self.context.store(), u64::from(self.context.settings().log_file_bytes));
-        bytes <= file_bytes || store.fs().free_bytes(store.dir()).is_ok_and(|free| free >= bytes + file_bytes)
+        store.fs().free_bytes(store.dir()).is_ok_and(|free| free >= bytes + file_bytes)
     }
 
     fn delivers_before_sync(&self) -> bool {

@@ -19,6 +19,8 @@ pub(crate) const QUEUE: QueueId = QueueId(1);
 pub(crate) const CONNECTION: u64 = 5;
 pub(crate) const CONSUMER: ConsumerId = ConsumerId { connection: CONNECTION, local: 1 };
 pub(crate) const TOKEN: Token = Token(3);
+/// The disk of a [`FakeNode`] has no room for a batch of this size.
+pub(crate) const OVERSIZED_BYTES: usize = 1000;
 
 pub(crate) fn member(number: u64) -> MemberId {
     MemberId::from_raw(number).expect("not zero")
@@ -111,8 +113,12 @@ impl Environment for &FakeNode {
         self.is_log_full.get()
     }
 
+    fn needs_own_file(&self, bytes: u64) -> bool {
+        bytes >= OVERSIZED_BYTES as u64
+    }
+
     fn has_space_for(&self, _: u64) -> bool {
-        true
+        false
     }
 
     fn delivers_before_sync(&self) -> bool {

@@ -10,9 +10,9 @@ use amq_protocol::types::{AMQPValue, FieldTable};
 use rustix::process::Signal;
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::disk::SmallDisk;
-use warrenmq_tests::methods::{consume, publish, qos, queue_declare, table, text};
+use warrenmq_tests::methods::{consume, publish, qos, queue_declare, reject, table, text};
 use warrenmq_tests::wire::{Next, Payload};
-use warrenmq_tests::{Node, Setup, Wire, With};
+use warrenmq_tests::{Node, Setup, Wire, With, eventually};
 
 /// Size of the disk in MiB: room for a few files of the log and little else.
 const DISK_MIB: u32 = 200;
@@ -55,6 +55,44 @@ fn a_message_for_which_the_disk_has_no_room_is_refused_and_others_are_taken() {
     other.publish_with(publish("", "q"), persistent(), "small");
     other.expect::<basic::Ack>();
     assert_eq!(other.take_text("q").as_deref(), Some("small"));
+}
+
+/// Stores a message of 3 MiB in the queue `source`, which dead-letters to the queue `target`.
+fn store_large_message(node: &Node) {
+    let mut c = Wire::open(node);
+    let arguments = table([("x-dead-letter-exchange", text("")), ("x-dead-letter-routing-key", text("target"))]);
+    c.call(queue_declare("source").with(|m| (m.durable, m.arguments) = (true, arguments)));
+    c.call(queue_declare("target").with(|m| m.durable = true));
+    c.call(confirm::Select::default());
+    c.publish_with(publish("", "source"), persistent(), "x".repeat(3 << 20));
+    c.expect::<basic::Ack>();
+}
+
+fn reject_large_message(node: &Node) -> Wire {
+    let mut c = Wire::open(node);
+    let got = c.get("source").expect("the message is stored");
+    c.send(reject(got.method.delivery_tag, false));
+    c
+}
+
+#[test]
+fn a_large_dead_letter_waits_until_the_disk_has_room() {
+    let Some(disk) = SmallDisk::mount(64) else { return };
+    let node = Node::start_as(setup(&disk, "message_log.file_size = 1MiB\ndisk_free_limit.absolute = 1MB\n"));
+    store_large_message(&node);
+    disk.fill(5 << 19);
+    let mut c = reject_large_message(&node);
+    eventually("the dead letter is rejected", || node.log().contains("not enough disk space for a message"));
+    disk.empty();
+    c.has_ready("target", 1);
+}
+
+#[test]
+fn a_large_dead_letter_is_stored_although_max_message_size_was_lowered() {
+    let mut node = Node::start();
+    store_large_message(&node);
+    assert!(node.restart_as(Setup::config("max_message_size = 1MiB\n")).is_ok());
+    reject_large_message(&node).has_ready("target", 1);
 }
 
 /// A publisher of numbered messages.

@@ -32,9 +32,18 @@ pub(super) fn reject<E>(from: Option<MemberId>, id: BatchId, batch: &Batch, publ
     }
 }
 
-/// An earlier leader has logged this batch, and the log does not record rejections. Each message that a full queue may have rejected
-/// is reported as rejected, because a duplicate is better than a loss.
-pub(super) fn reject_possibly_rejected<E>(from: Option<MemberId>, id: BatchId, batch: &Batch, cx: &mut Context<'_, E>) {
+/// An earlier leader has served this batch, and the log does not record rejections. Each message that a full queue or a full disk may
+/// have rejected is reported as rejected, because a duplicate is better than a loss.
+pub(super) fn reject_possibly_rejected(
+    from: Option<MemberId>,
+    id: BatchId,
+    batch: &mut Arc<Batch>,
+    cx: &mut Context<'_, impl Environment>,
+) {
+    let is_last_logged = cx.applied.batches.get(&id.incarnation) == Some(&id.number);
+    if !is_last_logged && cx.env.needs_own_file(buffer_bytes(batch)) {
+        return reject_all(from, id, batch, cx);
+    }
     for enqueue in enqueues(batch) {
         if may_reject(enqueue, cx.queues) {
             reject(from, id, batch, enqueue.publish, cx);
@@ -49,18 +58,27 @@ pub(super) fn remove_oversized(
     batch: &mut Arc<Batch>,
     cx: &mut Context<'_, impl Environment>,
 ) {
-    let bytes: u64 = batch.buffers.iter().map(|buffer| buffer.len() as u64).sum();
-    if cx.env.has_space_for(bytes) {
+    let bytes = buffer_bytes(batch);
+    if !cx.env.needs_own_file(bytes) || cx.env.has_space_for(bytes) {
         return;
     }
     tracing::error!(bytes, "not enough disk space for a message; rejected the message");
-    if from.is_some() {
-        enqueues(batch).for_each(|enqueue| reject(from, id, batch, enqueue.publish, cx));
-    } else {
+    if from.is_none() {
         let text = format!("not enough disk space for a message of {bytes} bytes");
         cx.connections.send(batch.connection, Event::Close(text.into()));
     }
-    let ops = batch.ops.iter().filter(|op| !matches!(op, Op::Enqueue(_) | Op::Identify(_))).cloned().collect();
+    reject_all(from, id, batch, cx);
+}
+
+fn buffer_bytes(batch: &Batch) -> u64 {
+    batch.buffers.iter().map(|buffer| buffer.len() as u64).sum()
+}
+
+/// Rejects the messages of a batch, and removes them from it. A message that moves within this shard stays in its source queue.
+fn reject_all<E>(from: Option<MemberId>, id: BatchId, batch: &mut Arc<Batch>, cx: &mut Context<'_, E>) {
+    enqueues(batch).for_each(|enqueue| reject(from, id, batch, enqueue.publish, cx));
+    let is_kept = |op: &&Op| !matches!(op, Op::Enqueue(_) | Op::Identify(_) | Op::DeadLetterDone { .. });
+    let ops = batch.ops.iter().filter(is_kept).cloned().collect();
     *batch = Arc::new(Batch { ops, buffers: batch.buffers.clone(), ..**batch });
 }
 

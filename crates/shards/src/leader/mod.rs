@@ -55,7 +55,9 @@ pub(crate) trait Environment: SettingsSource + Transport {
     fn entry_time_ms(&self) -> u64;
     /// Whether the log of any node has room for removals only.
     fn is_log_full(&self) -> bool;
-    /// Whether the disk has room for an entry of this size, if the entry needs a log file of its own.
+    /// Whether an entry of this size is larger than a log file.
+    fn needs_own_file(&self, bytes: u64) -> bool;
+    /// Whether the disk has room for such an entry.
     fn has_space_for(&self, bytes: u64) -> bool;
     /// Whether classic queues deliver before the sync by default.
     fn delivers_before_sync(&self) -> bool;

@@ -58,7 +58,7 @@ impl Leader {
             // The messages are in the log already.
             has_messages = false;
             if !is_repeated {
-                filters::reject_possibly_rejected(from, id, &batch, cx);
+                filters::reject_possibly_rejected(from, id, &mut batch, cx);
             }
         }
         if has_messages {

@@ -253,3 +253,16 @@ fn a_full_log_blocks_only_the_connections_that_publish() {
     assert_events!(it.turn(), []);
     assert_events!(it.commit(), [Event::BatchDone { number: 1, .. }, Event::BatchDone { number: 2, .. }]);
 }
+
+#[test]
+fn the_next_leader_does_not_confirm_a_message_for_which_the_disk_had_no_room() {
+    let mut it = Fixture::new(None);
+    let oversized = || Batch { buffers: vec![vec![0; OVERSIZED_BYTES].into()], ..batch(1, [publish(1)]) };
+    it.receive(Request::Batch(oversized()));
+    it.send(2, [publish(2)]);
+    it.commit();
+    assert_eq!(it.logged_messages(), 1);
+    it.fail_over();
+    it.receive(Request::Batch(oversized()));
+    assert_events!(it.turn(), [Event::Rejected { publish: 1, .. }, Event::BatchDone { number: 1, .. }]);
+}
