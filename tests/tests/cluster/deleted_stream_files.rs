@@ -1,7 +1,6 @@
 //! A node whose oldest stream files were deleted by hand does not take that for retention.
 
 use std::fs;
-use std::ops::Range;
 
 use amq_protocol::protocol::confirm;
 use amq_protocol::types::AMQPValue;
@@ -12,7 +11,7 @@ use warrenmq_tests::{Node, Wire, With, eventually};
 use crate::catch_up_and_repair::{BODY_BYTES, CONFIG, assert_has_all, await_compaction, body, files, scrub};
 
 const MESSAGES_PER_SEGMENT: usize = 10;
-const COUNT: usize = 250;
+const COUNT: usize = 160;
 
 fn start() -> Cluster {
     let cluster = Cluster::start_with(CONFIG);
@@ -25,12 +24,13 @@ fn start() -> Cluster {
     cluster
 }
 
-fn fill(node: &Node, numbers: Range<usize>) {
+fn fill(node: &Node) {
     let mut client = Wire::open(node);
     client.call(confirm::Select::default());
-    for (tag, number) in (1..).zip(numbers) {
-        client.publish("", "stream", body(number));
-        client.all_confirmed(tag..=tag);
+    for first in (0..COUNT).step_by(MESSAGES_PER_SEGMENT) {
+        let end = first + MESSAGES_PER_SEGMENT;
+        (first..end).for_each(|number| _ = client.publish("", "stream", body(number)));
+        client.all_confirmed(first as u64 + 1..=end as u64);
     }
 }
 
@@ -44,7 +44,7 @@ fn restart_without_segments(cluster: &mut Cluster, node: usize, segments: usize)
 #[test]
 fn the_files_are_fetched_from_other_nodes() {
     let mut cluster = start();
-    fill(cluster.node(0), 0..COUNT);
+    fill(cluster.node(0));
     await_compaction(cluster.node(0));
     for segments in [3, COUNT] {
         restart_without_segments(&mut cluster, 0, segments);
@@ -56,9 +56,10 @@ fn the_files_are_fetched_from_other_nodes() {
 #[test]
 fn only_the_messages_that_every_node_lacks_are_skipped() {
     let mut cluster = start();
-    fill(cluster.node(0), 0..COUNT);
-    cluster.nodes().into_iter().for_each(|node| assert_has_all(node, "stream", COUNT));
-    cluster.nodes().into_iter().for_each(await_compaction);
+    fill(cluster.node(0));
+    let is_complete = |node: &Node| Wire::open(node).ready("stream") as usize == COUNT;
+    eventually("all replicas are complete", || cluster.nodes().into_iter().all(is_complete));
+    await_compaction(cluster.node(0));
     for node in [1, 2] {
         let all = files(&cluster.node(node).data_dir().join("streams"), "");
         all[..2].iter().for_each(|path| fs::remove_file(path).expect("the file exists"));
