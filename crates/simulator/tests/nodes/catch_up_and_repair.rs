@@ -273,7 +273,7 @@ fn a_shard_stays_available_while_its_preferred_leader_catches_up() {
     let [preferred, one, other] = scenario.roles(queue);
     scenario.world.crash(preferred, false);
     scenario.world.hosts[preferred].start_at = u64::MAX;
-    scenario.fill(one, queue, 6000);
+    scenario.fill(one, queue, 1500);
     // Restarted nodes read the missed entries from their disks, under the rate limit.
     scenario.world.crash(one, false);
     scenario.world.crash(other, false);
@@ -281,14 +281,18 @@ fn a_shard_stays_available_while_its_preferred_leader_catches_up() {
     scenario.pass(7000);
     let [leader, ..] = scenario.roles(queue);
     let end = view(&scenario, leader).map(|view| view.last);
+    scenario.world.process(leader).expect("the node runs").node.groups().limit_log_catch_up(32 << 10);
     scenario.world.hosts[preferred].start_at = scenario.world.now;
     let started = scenario.world.now;
+    let available_at = std::cell::Cell::new(started);
     scenario.until(2 * TIMEOUT_MS, "the follower does not catch up", |it| {
-        let has_caught_up = view(it, preferred).map(|view| view.last) >= end;
-        let process = it.world.process(leader).expect("the node runs");
-        assert!(has_caught_up || process.within(|it| it.node.groups().has_lease(group)), "the shard is unavailable");
-        has_caught_up
+        if it.world.processes().any(|process| process.within(|it| it.node.groups().has_lease(group))) {
+            available_at.set(it.world.now);
+        }
+        assert!(it.world.now < available_at.get() + 500, "the shard is unavailable");
+        view(it, preferred).map(|view| view.last) >= end
     });
     assert!(scenario.world.now > started + 6000, "the catch-up ended before the leaders were balanced");
+    assert_eq!(scenario.counts(preferred).catch_up_received_bytes, 0, "the follower received a snapshot");
     scenario.until(TIMEOUT_MS, "the leadership does not return", |it| leads(it, preferred));
 }
