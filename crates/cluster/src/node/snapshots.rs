@@ -22,8 +22,8 @@ use storage::{GroupId, Index, Term};
 use super::{
     Node,
     transfer::{
-        IDLE_TIMEOUT, OFFER_TTL, Offer, PIECE_BYTES, RETRY_INTERVAL, Receiving, STORE_RETRY_DELAY, Sending,
-        WINDOW_BYTES,
+        IDLE_TIMEOUT, OFFER_TTL, Offer, PIECE_BYTES, RETRY_INTERVAL, Receiving, SILENCE_TIMEOUT, STORE_RETRY_DELAY,
+        Sending, WINDOW_BYTES,
     },
 };
 use crate::{
@@ -229,8 +229,11 @@ impl Node {
                     // A member that was removed and added again never accepts a snapshot from before its removal.
                     let outdated = self.group_mut(group).filter(|it| snapshot.index.0 < it.configured_at());
                     let Some(members) = outdated.map(|it| it.configuration().members()) else { return };
-                    // A transfer to a removed member would keep the snapshot on offer until its timeout.
-                    if !self.transfers.sending.keys().any(|(of, to)| *of == group && members.contains(to)) {
+                    // A transfer to a removed or silent member would keep the snapshot on offer until its timeout.
+                    let is_in_use = self.transfers.sending.iter().any(|((of, to), sending)| {
+                        *of == group && members.contains(to) && now < sending.active_at + SILENCE_TIMEOUT
+                    });
+                    if !is_in_use {
                         self.abandon_snapshot(group, snapshot);
                     }
                 }

@@ -14,6 +14,8 @@ pub(super) const PIECE_BYTES: usize = 256 << 10;
 pub(super) const WINDOW_BYTES: u64 = 1 << 20;
 /// An unanswered offer or acceptance is repeated after this time.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// A receiver that answers no offer for this long has probably stopped or closed its replica.
+pub(super) const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A transfer without progress is aborted after this time. Raft then starts another.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A receiver that cannot store a snapshot waits this long before it accepts the offer again. Each attempt sends the whole snapshot.
