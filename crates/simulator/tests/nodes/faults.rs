@@ -28,6 +28,8 @@ pub(super) struct Faults {
     full_disks: bool,
     /// One of three nodes may still lose its disk. A second one could take a majority with it.
     wipe: bool,
+    /// When a node lost its disk.
+    pub(super) wiped_at: Option<u64>,
     /// Nodes restart immediately.
     quick_restarts: bool,
     /// The last host with a wrong clock, and the end of that fault.
@@ -49,6 +51,7 @@ impl Faults {
             wipe: rng.one_in(3),
             quick_restarts: rng.one_in(2),
             wrong_clock: None,
+            wiped_at: None,
         }
     }
 
@@ -106,7 +109,7 @@ impl World {
                 host.full_until = self.now + 1 + self.rng.below(1500);
             }
             13 if self.faults.wipe && self.faults.power_cuts && self.may_wipe(host, other) => {
-                self.faults.wipe = false;
+                (self.faults.wipe, self.faults.wiped_at) = (false, Some(self.now));
                 self.wipe(host, other);
             }
             14 if runs => self.step_clock(host),

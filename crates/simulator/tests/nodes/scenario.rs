@@ -23,6 +23,8 @@ const FAULTS_MS: u64 = 6000;
 const RECOVERY_MS: u64 = 20_000;
 /// The queues count as empty after this long without a delivery.
 const QUIET_MS: u64 = 1500;
+/// A wiped node never returns as the same member. The messages that its clients held are requeued within this time.
+const REQUEUE_MS: u64 = 10_500;
 /// The mean time between two moves of a replica.
 const MOVE_INTERVAL_MS: u64 = 500;
 const AUTO_DELETE_QUEUES: usize = 4;
@@ -119,6 +121,9 @@ pub(super) fn run_plan(seed: u64, plan: Plan) -> Summary {
         Plan::RollingRestart => scenario.restart_each(),
     }
     scenario.recover();
+    if let Some(wiped_at) = scenario.world.faults.wiped_at {
+        scenario.pass((wiped_at + REQUEUE_MS).saturating_sub(scenario.world.now));
+    }
     scenario.verify_claims();
     scenario.verify_auto_delete();
     let replicas = scenario.compare_replicas();
