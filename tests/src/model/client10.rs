@@ -12,6 +12,11 @@ use super::message::{Content, envelope};
 use super::transport::{Phase, Transport};
 use crate::wire10::{AMQP, SASL};
 use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, Instant};
+
+/// Keeps a connection below the broker's idle timeout during a long fault.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(20);
+const EMPTY_FRAME: [u8; 8] = [0, 0, 0, 8, 2, 0, 0, 0];
 
 const OPEN: u64 = 0x10;
 const BEGIN: u64 = 0x11;
@@ -97,13 +102,14 @@ pub(super) struct Client {
     pub(super) phase: Phase,
     pub(super) sessions: BTreeMap<u16, Session>,
     pub(super) transport: Transport,
+    last_heartbeat: Instant,
 }
 
 impl Client {
     /// Starts the handshake.
     pub(super) fn new(id: ConnectionId, mut transport: Transport) -> Client {
         transport.send(SASL);
-        Client { id, phase: Phase::Opening, sessions: BTreeMap::new(), transport }
+        Client { id, phase: Phase::Opening, sessions: BTreeMap::new(), transport, last_heartbeat: Instant::now() }
     }
 
     /// A description of each reply that the broker still owes.
@@ -263,6 +269,10 @@ impl Client {
     pub(super) fn poll(&mut self, history: &mut History) -> bool {
         if self.phase == Phase::Open {
             self.transport.schedule();
+            if self.last_heartbeat.elapsed() >= HEARTBEAT_INTERVAL {
+                self.last_heartbeat = Instant::now();
+                self.transport.send(&EMPTY_FRAME);
+            }
         }
         let moved = self.transport.exchange().unwrap_or_else(|error| {
             history.disconnected(self.id, error.to_string());
