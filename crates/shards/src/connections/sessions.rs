@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use cluster::MemberId;
 use inboxes::{Event, Request, ShardSlot};
-use queue::{Batch, Effect, Enqueue, Op, QueueId, Shard};
+use queue::{Batch, Effect, Enqueue, Op, QueueId, Reply, Shard};
 use rustc_hash::FxHashMap;
 
 use crate::connections::ShardConnections;
@@ -12,6 +12,10 @@ use crate::publish_name::fails_with_lost_queue;
 
 /// The rejections that are remembered per forwarder. This is more than can be in flight, and takes at most a megabyte.
 const MAX_REJECTED: usize = 32 * 1024;
+
+/// The most message bytes in one inter-node message, unless a single message is larger. The deliveries of one turn could otherwise
+/// exceed the limit of an inter-node message, which closes the connection.
+const MAX_FLUSH_BYTES: usize = 8 << 20;
 
 /// The slot in an event is not sent. The forwarder fills in its own.
 const UNSENT_SLOT: ShardSlot = ShardSlot::from_index(0);
@@ -107,9 +111,10 @@ impl Sessions {
     pub(crate) fn flush(&mut self, mut send: impl FnMut(MemberId, u64, Vec<(u64, Event)>)) {
         for (member, forwarder) in &mut self.0 {
             forwarder.events.append(&mut forwarder.done);
-            let events = std::mem::take(&mut forwarder.events);
-            if !forwarder.has_ended && !events.is_empty() {
-                send(*member, forwarder.session, events);
+            let mut events = std::mem::take(&mut forwarder.events);
+            while !forwarder.has_ended && !events.is_empty() {
+                let rest = events.split_off(count_fitting(&events));
+                send(*member, forwarder.session, std::mem::replace(&mut events, rest));
             }
         }
     }
@@ -147,6 +152,20 @@ impl Sessions {
         forwarder.last_accepted = forwarder.last_accepted.max(batch.batch.number);
         is_repeated
     }
+}
+
+/// The number of leading events whose messages fit into [`MAX_FLUSH_BYTES`]. It is at least one.
+fn count_fitting(events: &[(u64, Event)]) -> usize {
+    let mut bytes = 0;
+    let fitting = events.iter().take_while(|(_, event)| {
+        bytes += match event {
+            Event::Deliver(delivery) => delivery.message.len(),
+            Event::Reply { reply: Reply::Get(Some(reply)), .. } => reply.message.len(),
+            _ => 0,
+        };
+        bytes <= MAX_FLUSH_BYTES
+    });
+    fitting.count().max(1)
 }
 
 /// Handles the part of a forwarder's request that is common to all kinds of shards. Returns a batch that the caller must apply.
@@ -271,7 +290,30 @@ fn register(connections: &mut ShardConnections, from: MemberId, connection: u64)
 
 #[cfg(test)]
 mod tests {
+    use queue::{Attempts, Delivery, Message, Sequence};
+
     use super::*;
+    use crate::test_support::{CONSUMER, QUEUE, member};
+
+    #[test]
+    fn large_deliveries_are_divided_among_inter_node_messages() {
+        let mut sessions = Sessions([(member(2), Session::default())].into_iter().collect());
+        for bytes in [MAX_FLUSH_BYTES / 3, MAX_FLUSH_BYTES / 2, MAX_FLUSH_BYTES + 1, 1] {
+            let (message, attempts) = (Message::from_parts(b"\0\0", b"\0\0", &vec![0; bytes]), Attempts::default());
+            let delivery = Delivery {
+                consumer: CONSUMER,
+                queue: QUEUE,
+                sequence: Sequence(1),
+                redelivered: false,
+                attempts,
+                message,
+            };
+            sessions.send(member(2), CONSUMER.connection, Event::Deliver(delivery));
+        }
+        let mut lengths = Vec::new();
+        sessions.flush(|_, _, events| lengths.push(events.len()));
+        assert_eq!(lengths, [2, 1, 1]);
+    }
 
     #[test]
     fn a_lost_rejection_is_repeated_in_the_next_session() {
