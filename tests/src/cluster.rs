@@ -228,6 +228,12 @@ impl Cluster {
         &self.setups[number]
     }
 
+    /// Adds a line to the configuration of a node's next starts. It overrides an earlier line with the same key.
+    pub fn configure(&mut self, number: usize, line: &str) {
+        let config = self.setups[number].config.get_or_insert_default();
+        *config += &format!("\n{line}\n");
+    }
+
     /// From its next start on a node runs the binary under test, whatever it ran before.
     pub fn upgrade(&mut self, number: usize) {
         self.setups[number].binary = None;

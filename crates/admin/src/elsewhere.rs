@@ -153,6 +153,7 @@ impl Admin {
                 self.close_own_connections(vhost.as_deref(), user.as_deref(), &reason).into()
             }
             Request::Group { group } => self.own_replica(GroupId(group)).into_iter().collect(),
+            Request::Replica { shard } => self.own_replica_end(shard),
             Request::Progress => self.own_progress(),
             Request::Figures => json!([self.own_figures()]),
             Request::QueueFigures(selection) => self.tell_queue_figures(selection).await,

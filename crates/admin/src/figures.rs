@@ -75,7 +75,7 @@ impl Admin {
             ("running", true.into()),
             ("warrenmq_version", build_info::VERSION.into()),
             ("warrenmq_commit", build_info::commit().into()),
-            ("being_drained", node.is_closed_to_clients().into()),
+            ("being_drained", node.is_in_maintenance().into()),
             ("os_pid", std::process::id().to_string().into()),
             ("uptime", milliseconds.into()),
             ("processors", std::thread::available_parallelism().map_or(1, std::num::NonZero::get).into()),

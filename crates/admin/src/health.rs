@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use cluster::GroupView;
-use durable::METADATA;
 use inboxes::ShardSlot;
 use shards::Place;
 use storage::GroupId;
@@ -21,6 +19,9 @@ pub enum NotReady {
     /// It is drained or shutting down.
     #[error("the node is in maintenance mode or shutting down")]
     Maintenance,
+    /// It has `cluster.standby`.
+    #[error("the node is a standby, and serves no clients")]
+    Standby,
     /// An operator has run `suspend_listeners`.
     #[error("the node's client listeners are suspended")]
     ListenersSuspended,
@@ -29,8 +30,8 @@ pub enum NotReady {
     NoQuorum,
     /// The metadata has a majority, but a shard with other voters does not.
     #[error(
-        "some queues have lost the majority of their replicas. Start the nodes that are down. If they are permanently lost, stop all \
-         nodes and run `warrenmq recover` on one of them"
+        "some queues have lost the majority of their replicas. Start the nodes that are down. If they are permanently lost, run \
+         recover_shard for the shards that `problems` lists, or stop all nodes and run `warrenmq recover` on one of them"
     )]
     ShardWithoutQuorum,
 }
@@ -61,14 +62,18 @@ impl Admin {
     /// # Errors
     /// The reason why it could not.
     pub async fn check_ready(&self) -> Result<(), NotReady> {
-        if self.node.is_closed_to_clients() {
+        if self.node.is_standby() {
+            return Err(NotReady::Standby);
+        }
+        if self.node.is_in_maintenance() {
             return Err(NotReady::Maintenance);
         }
         if self.node.are_listeners_suspended() {
             return Err(NotReady::ListenersSuspended);
         }
         self.check_metadata_lease().await?;
-        self.has_quorum().then_some(()).ok_or(NotReady::ShardWithoutQuorum)
+        // With partial replication, one lost shard must not take every node out of service.
+        (self.is_partial() || self.has_quorum()).then_some(()).ok_or(NotReady::ShardWithoutQuorum)
     }
 
     /// Checks that the node holds or can obtain the metadata lease, which every login needs.
@@ -83,20 +88,12 @@ impl Admin {
     /// Whether this node is connected to the leader, or to a majority of the voters, of every Raft group.
     #[must_use]
     pub fn has_quorum(&self) -> bool {
-        let peers = self.node.peers();
-        let groups = self.node.groups();
-        let connected = peers.connected();
-        let is_reachable = |member| member == peers.me() || connected.contains(&member);
-        // Any replica of the metadata can be the only voter of a group that this node has not received.
-        let reaches_all =
-            || groups.view(METADATA).is_some_and(|it| it.configuration.members().into_iter().all(is_reachable));
-        let has_quorum = |GroupView { leader, configuration, .. }: GroupView| {
-            leader.is_some_and(is_reachable)
-                || if configuration.is_empty() { reaches_all() } else { configuration.quorum(is_reachable) }
-        };
-        let reaches_leader =
-            |group| durable::group_shard(group).and_then(|it| groups.leader(it)).is_some_and(is_reachable);
-        self.groups().all(|group| groups.view(group).map_or_else(|| reaches_leader(group), has_quorum))
+        self.groups().all(|group| self.node.membership().has_quorum(group))
+    }
+
+    /// Whether some members do not store every shard.
+    pub(crate) fn is_partial(&self) -> bool {
+        self.node.membership().shard_map().is_partial()
     }
 
     /// The metadata group and the groups of the durable shards.

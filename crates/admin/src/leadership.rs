@@ -7,7 +7,7 @@ use cluster::MemberId;
 use cluster::placement::{Rules, rebalance};
 use durable::shard_group;
 use metadata::Change;
-use node::placement::choose_leader;
+use node::placement::{StoredPlacement, choose_leader, request_replan};
 use replication::FeatureLevel;
 use tokio::time::{Instant, sleep};
 use topology::ShardId;
@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Admin {
     /// Spreads the shard leaders over the nodes by load, and waits for the transfers to running nodes. Does nothing on a single node,
-    /// and while a member runs a release that balances only by shard count.
+    /// and while a member runs a release that balances only by shard count. With partial replication, it also starts to spread the replicas.
     ///
     /// # Errors
     /// The metadata cannot be changed.
@@ -35,19 +35,40 @@ impl Admin {
         if peers.members().len() < 2 || !peers.all_support(FeatureLevel::LARGE_CLUSTERS) {
             return Ok(());
         }
+        if self.is_partial() {
+            self.replan().await?;
+        }
         let loads = self.shard_loads().await;
-        let shards = self.node.settings().durable_shards;
-        let (nodes, current) = (peers.members(), self.node.membership().preferred_leaders());
-        let rules = Rules { leaders: BTreeMap::new(), ..self.node.membership().placement_rules() };
+        let (shards, current) = (loads.len() as u32, self.node.membership().preferred_leaders());
+        let mut rules = Rules { leaders: BTreeMap::new(), ..self.node.membership().placement_rules() };
+        // The leaders are chosen for the time after the moves.
+        rules.shards.values_mut().for_each(|record| record.next.clone_from(&record.target));
+        let nodes = rules.without_standbys(&self.node.peers().members());
         let default: Vec<MemberId> =
             rules.assign(shards, &nodes, &[].into()).iter().skip(1).map(|group| group.leader).collect();
         let current = if current.len() == default.len() { &current } else { &default };
-        let leaders = rebalance(&nodes, &loads, &default, current);
+        let has_replica = |shard: usize, node| {
+            let record = rules.partial_record(shard_group(ShardId(shard as u32)), &nodes);
+            record.is_none_or(|record| record.target.contains(&node))
+        };
+        let is_valid = current.iter().enumerate().all(|(shard, leader)| has_replica(shard, *leader));
+        let leaders = rebalance(&nodes, &loads, &default, if is_valid { current } else { &default }, has_replica);
         // Without a recorded choice, the leaders adapt when a node joins.
         let choices =
             (0..).map(ShardId).zip(&leaders).map(|(shard, leader)| (shard, (leaders != default).then_some(*leader)));
         self.choose_leaders(choices.collect()).await?;
         self.await_leaders(&(0..).map(ShardId).zip(leaders).collect::<Vec<_>>()).await;
+        Ok(())
+    }
+
+    /// Makes the metadata leader choose new targets for the replicas, and waits for them. A chosen leader would keep its replica.
+    async fn replan(&mut self) -> Result<(), AdminError> {
+        self.choose_leaders(self.node.shards().table().shard_ids().map(|shard| (shard, None)).collect()).await?;
+        self.change_placement(request_replan(true)).await?;
+        let deadline = Instant::now() + TRANSFER_TIMEOUT;
+        while StoredPlacement::read(self.node.directory()).is_replan_requested && Instant::now() < deadline {
+            sleep(POLL_INTERVAL).await;
+        }
         Ok(())
     }
 
@@ -68,6 +89,9 @@ impl Admin {
         }
         if !target.is_running || target.is_draining {
             return Err(refused("it is down or in maintenance mode"));
+        }
+        if target.is_standby || StoredPlacement::read(self.node.directory()).shrunk.contains(&target.member) {
+            return Err(refused("it is a standby, or was shrunk"));
         }
         if let Some(old) = self.node.peers().member_below(FeatureLevel::LARGE_CLUSTERS) {
             return Err(refused(&format!("node {old} must be upgraded first")));
@@ -112,9 +136,7 @@ impl Admin {
     async fn await_leaders(&self, leaders: &[(ShardId, MemberId)]) -> bool {
         let deadline = Instant::now() + TRANSFER_TIMEOUT;
         loop {
-            let is_led = |(shard, leader): &&(ShardId, MemberId)| {
-                self.node.groups().status(*shard).is_some_and(|view| view.leader == Some(*leader))
-            };
+            let is_led = |(shard, leader): &&(ShardId, MemberId)| self.node.groups().leader(*shard) == Some(*leader);
             let pending: Vec<MemberId> = leaders.iter().filter(|it| !is_led(it)).map(|(_, leader)| *leader).collect();
             let nodes = self.node.membership().nodes();
             let can_progress = nodes.iter().any(|it| pending.contains(&it.member) && it.is_running && !it.is_draining);

@@ -158,8 +158,8 @@ impl Admin {
     /// The leader of each durable shard.
     #[must_use]
     pub fn shard_leaders(&self) -> Vec<Option<String>> {
-        let places = self.places().into_iter().skip(self.node.shards().table().memory_slots().len());
-        places.take(self.node.settings().durable_shards as usize).map(|place| place.leader).collect()
+        let (places, slots) = (self.places(), self.node.shards().table().durable_slots());
+        slots.map(|slot| places.get(slot.index())?.leader.clone()).collect()
     }
 
     /// How many queues and exchanges a virtual host has.

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use cluster::{GroupView, MemberId};
+use cluster::{Configuration, MemberId};
 use durable::{METADATA, shard_group};
 use metadata::{Change, ClusterOp};
 use replication::ClusterNode;
@@ -62,6 +62,7 @@ impl Admin {
             ("name", node.name.as_str().into()),
             ("running", node.is_running.into()),
             ("maintenance", node.is_draining.into()),
+            ("standby", node.is_standby.into()),
             ("durable_shards_led", node.leads.into()),
             ("is_self", (node.member == self.node.peers().me()).into()),
         ])
@@ -128,7 +129,9 @@ impl Admin {
             )));
         }
         // A shard cannot change its members without a majority, and a removed node could never return to restore it.
-        if !self.has_quorum() {
+        let membership = self.node.membership();
+        let is_elsewhere = |group| self.is_partial() && !membership.configuration(group).contains(member);
+        if !self.groups().all(|group| membership.has_quorum(group) || is_elsewhere(group)) {
             let reason = crate::NotReady::ShardWithoutQuorum;
             return Err(AdminError::Unavailable(format!("node {name} was not removed, because {reason}")));
         }
@@ -136,12 +139,12 @@ impl Admin {
         self.forget(member).await?;
         record.succeeded();
         // A group that still counts the node as a voter loses its majority if the operator stops the next node.
-        let groups = self.node.groups();
+        let membership = self.node.membership();
         let deadline = Instant::now() + REMOVAL_TIMEOUT;
-        let has_vote = |view: GroupView| view.configuration.is_joint() || view.configuration.voters.contains(&member);
+        let has_vote = |it: Configuration| it.outgoing.contains(&member) || it.voters.contains(&member);
         // The node can start again while it is a replica of the metadata.
-        let has_metadata = || groups.view(METADATA).is_some_and(|view| view.configuration.contains(member));
-        while has_metadata() || self.groups().filter_map(|group| groups.view(group)).any(has_vote) {
+        let has_metadata = || membership.configuration(METADATA).contains(member);
+        while has_metadata() || self.groups().map(|group| membership.configuration(group)).any(has_vote) {
             if Instant::now() >= deadline {
                 tracing::warn!(
                     node = name,
@@ -193,9 +196,12 @@ impl Admin {
         }
         let progress = self.settled_progress().await;
         let is_critical = |group: GroupId| {
-            self.node.groups().view(group).is_none_or(|GroupView { configuration, .. }| {
-                !configuration.quorum(|member| member != self.node.peers().me() && progress.is_caught_up(group, member))
-            })
+            let (configuration, me) = (self.node.membership().configuration(group), self.node.peers().me());
+            let is_unaffected = (self.is_partial() || self.node.peers().is_standby(me))
+                && !configuration.voters.contains(&me)
+                && !configuration.outgoing.contains(&me);
+            let is_unknown = self.node.groups().view(METADATA).is_none();
+            is_unknown || !is_unaffected && !configuration.quorum(|it| it != me && progress.is_caught_up(group, it))
         };
         let node = &self.node.settings().node_name;
         let component = |name: &str, reason: String| {
@@ -317,7 +323,6 @@ impl Admin {
 
     /// How this node stands in a group of the log.
     pub(crate) fn own_replica(&self, group: GroupId) -> Option<Row> {
-        let group = Some(group).filter(|group| group.0 <= self.node.settings().durable_shards)?;
         let status = self.node.store().log().status(group);
         let status = status.as_ref();
         let last = status.map_or(0, |status| status.last.0);

@@ -10,7 +10,8 @@ use crate::Admin;
 
 impl Admin {
     /// The placement for `cluster_status`: `voters` of the smallest Raft group, `tolerated_node_failures`, `zone_tag`, the `zones` and
-    /// `node_tags` by node name, and `warnings`.
+    /// `node_tags` by node name, and `warnings`. Also the `replication_factor` (null with full replication), the numbers of `shards` and
+    /// `pending_moves`, and the `standbys`.
     #[must_use]
     pub fn placement(&self) -> Value {
         let membership = self.node.membership();
@@ -18,8 +19,7 @@ impl Admin {
         let published = PublishedSettings::read(directory, self.node.peers());
         let (nodes, rules, zone_tag) =
             (membership.nodes(), membership.placement_rules(), published.zone_tag(directory));
-        let views = self.node.groups().ids().filter_map(|group| self.node.groups().view(group));
-        let groups: Vec<Configuration> = views.map(|view| view.configuration).collect();
+        let groups: Vec<Configuration> = self.groups().map(|group| membership.configuration(group)).collect();
         let voters = groups.iter().map(|group| group.voters.len()).min().unwrap_or(0);
 
         let mut warnings = Vec::new();
@@ -28,7 +28,7 @@ impl Admin {
             warnings.extend(critical.into_iter().map(|zone| {
                 format!("The cluster cannot survive the loss of zone {tag}={zone}: the other zones lack a majority of the voters")
             }));
-            let untagged = nodes.iter().filter(|node| !rules.zones.contains_key(&node.member));
+            let untagged = nodes.iter().filter(|node| !node.is_standby && !rules.zones.contains_key(&node.member));
             warnings.extend(
                 untagged.map(|node| format!("The zone of node {} is unknown: node_tags.{tag} is not set", node.name)),
             );
@@ -42,6 +42,10 @@ impl Admin {
         json!({
             "voters": voters,
             "tolerated_node_failures": voters.saturating_sub(1) / 2,
+            "replication_factor": rules.factor.filter(|_| self.is_partial()),
+            "shards": self.node.shards().table().shard_count(),
+            "pending_moves": self.shard_replica_counts().iter().filter(|(_, is_moving)| *is_moving).count(),
+            "standbys": nodes.iter().filter(|node| node.is_standby).map(|node| &node.name).collect::<Vec<_>>(),
             "zone_tag": zone_tag,
             "zones": zones,
             "node_tags": tags.collect::<BTreeMap<_, _>>(),

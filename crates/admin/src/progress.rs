@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::MemberId;
+use replication::ShardMap;
 use serde_json::{Value, json};
 use storage::GroupId;
 use tokio::time::Instant;
@@ -39,6 +40,8 @@ struct GroupReport {
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
     group_count: usize,
+    /// A member is measured only in the groups to which this assigns it.
+    map: Arc<ShardMap>,
     /// The latest report of each group that has a leader.
     reports: BTreeMap<GroupId, GroupReport>,
     /// The commit index in each group's first report.
@@ -72,23 +75,29 @@ impl Progress {
         self.responsive.contains(&member) && self.has_reached_target(group, member) == Some(true)
     }
 
-    /// Whether a member has caught up in all groups. `None` if that is unknown.
-    pub(crate) fn has_all_data(&self, member: MemberId) -> Option<bool> {
-        if self.reports.keys().any(|&group| self.has_reached_target(group, member) == Some(false)) {
-            return Some(false);
-        }
-        (self.reports.len() == self.group_count && self.responsive.contains(&member)).then_some(true)
+    /// The groups that a member should store.
+    fn groups_of(&self, member: MemberId) -> impl Iterator<Item = GroupId> + Clone {
+        let is_assigned = move |group: &GroupId| self.map.replicas(*group).is_none_or(|it| it.contains(&member));
+        (0..self.group_count as u32).map(GroupId).filter(is_assigned)
     }
 
-    /// The committed entries that a member lacks, in all groups together. `None` if that is unknown.
+    /// Whether a member has caught up in all its groups. `None` if that is unknown.
+    pub(crate) fn has_all_data(&self, member: MemberId) -> Option<bool> {
+        let results: Vec<_> = self.groups_of(member).map(|group| self.has_reached_target(group, member)).collect();
+        if results.contains(&Some(false)) {
+            return Some(false);
+        }
+        (!results.contains(&None) && self.responsive.contains(&member)).then_some(true)
+    }
+
+    /// The committed entries that a member lacks, in all its groups together. `None` if that is unknown.
     pub(crate) fn lag(&self, member: MemberId, is_running: bool) -> Option<u64> {
-        let of_group = |(&group, report): (&GroupId, &GroupReport)| {
+        let of_group = |group| {
             // A new leader knows nothing about a node that is down.
             let matched = self.matched(group, member).filter(|matched| *matched > 0 || is_running)?;
-            Some(report.committed.saturating_sub(matched))
+            Some(self.reports.get(&group)?.committed.saturating_sub(matched))
         };
-        let total = self.reports.iter().map(of_group).try_fold(0, |sum: u64, lag| Some(sum.saturating_add(lag?)));
-        total.filter(|_| self.reports.len() == self.group_count)
+        self.groups_of(member).map(of_group).try_fold(0, |sum: u64, lag| Some(sum.saturating_add(lag?)))
     }
 }
 
@@ -120,7 +129,8 @@ impl Admin {
 
     /// The progress at this moment.
     pub(crate) async fn progress(&mut self) -> Progress {
-        let mut progress = Progress { group_count: self.groups().count(), ..Progress::default() };
+        let map = self.node.membership().shard_map();
+        let mut progress = Progress { group_count: self.groups().count(), map, ..Progress::default() };
         self.update_progress(&mut progress).await;
         progress
     }

@@ -19,6 +19,7 @@ pub(crate) enum Request {
     CloseConnection { connection: String, reason: String },
     CloseConnections { vhost: Option<String>, user: Option<String>, reason: String },
     Group { group: u32 },
+    Replica { shard: u32 },
     Progress,
     Figures,
     QueueFigures(QueueSelection),

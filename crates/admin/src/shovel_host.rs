@@ -56,6 +56,7 @@ impl Administration {
     fn placement(&self) -> impl Fn(&str, &str) -> bool {
         let me = self.node.peers().me();
         let mut nodes = self.node.membership().nodes();
+        nodes.retain(|node| !node.is_standby);
         let all = nodes.len();
         nodes.retain(|node| node.is_running);
         // The others may run it, and without them there is no queue to take from.

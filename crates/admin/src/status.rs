@@ -18,7 +18,7 @@ impl Admin {
             "pid": std::process::id(),
             "os": "Linux",
             "uptime": node.uptime().as_secs(),
-            "is_under_maintenance": node.is_closed_to_clients(),
+            "is_under_maintenance": node.is_in_maintenance(),
             "rabbitmq_version": settings.product_version,
             "product_name": "WarrenMQ",
             "product_version": build_info::VERSION,

@@ -146,7 +146,7 @@ impl ClusterUsage {
             self.transient.extend(report.transient.map(|usage| (member.raw(), usage)));
             self.blocked.extend(report.blocked);
         }
-        self.durable.len() == node.settings().durable_shards as usize && self.transient.len() == node_count
+        self.durable.len() == node.shards().table().shard_ids().len() && self.transient.len() == node_count
     }
 
     fn bytes(&self, vhost: &str) -> u64 {

@@ -130,10 +130,9 @@ impl Broker {
 
     /// Whether this is the last member, and no removed node waits for it to take over a vote or to confirm the removal.
     fn has_released_all_others(&self) -> bool {
-        let (peers, groups) = (self.node.peers(), self.node.groups());
-        let mut views = groups.ids().filter_map(|group| groups.view(group));
+        let (peers, membership) = (self.node.peers(), self.node.membership());
         self.is_last_member()
-            && views.all(|view| view.configuration.members() == [peers.me()])
+            && self.node.groups().ids().all(|group| membership.configuration(group).members() == [peers.me()])
             && !peers.list().iter().any(|peer| peer.is_up && peer.has_data)
     }
 
@@ -154,7 +153,7 @@ impl Broker {
         }
     }
 
-    /// Whether most of the other voters of every Raft group are connected.
+    /// Whether most of the other voters are connected, in every Raft group of this node.
     fn has_majority_without_this_node(&self) -> bool {
         let peers = self.node.peers();
         let connected = peers.connected();

@@ -172,19 +172,19 @@ fn queues_of_a_virtual_host_that_is_no_longer_configured_are_kept() {
 }
 
 #[test]
-fn a_node_set_to_fewer_durable_shards_refuses_to_start() {
+fn a_node_that_begins_with_fewer_durable_shards_keeps_the_stored_ones() {
     let dir = tempfile::tempdir().expect("a directory");
-    node(settings(dir.path()), |address| async move {
-        let mut client = Client::connect(address).await;
-        for number in 0..20 {
-            client.queue(&format!("q{number}"), Declare::durable()).await.expect("declared");
-        }
-    });
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let _context = runtime.enter();
     let fewer = broker::Settings { durable_shards: 1, ..settings(dir.path()) };
-    let error = broker::Broker::start(fewer).expect_err("queues live on the shards that would be gone");
-    assert!(error.to_string().contains("durable shard"), "{error}");
+    for (settings, exists) in [(settings(dir.path()), false), (fewer, true)] {
+        node(settings, |address| async move {
+            let mut client = Client::connect(address).await;
+            for name in (0..20).map(|number| format!("q{number}")) {
+                // The shard of the queue answers a passive declaration.
+                assert_eq!(client.has_queue(&name).await, exists, "{name}");
+                client.queue(&name, Declare::durable()).await.expect("declared");
+            }
+        });
+    }
 }
 
 /// The snapshots of the metadata in a data directory, oldest first.

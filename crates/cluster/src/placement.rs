@@ -1,9 +1,13 @@
-//! Placement: which nodes vote in each group, and which voter leads it.
+//! Placement: which nodes store each group, which of them vote, and which voter leads.
 //!
 //! The functions are pure. Every node computes the same result from the same replicated [`Rules`], so a change of leader does not
 //! change the voters.
 
+mod planner;
+#[cfg(test)]
+mod planner_tests;
 mod rebalance;
+mod targets;
 #[cfg(test)]
 mod tests;
 
@@ -13,6 +17,7 @@ use storage::GroupId;
 
 use crate::member::{Configuration, MemberId};
 
+pub use planner::{MAX_INCOMING_MOVES, Planner, Recovery, ShardReport};
 pub use rebalance::rebalance;
 
 /// The voters of a group in a cluster of three or four nodes. They tolerate one failure.
@@ -31,8 +36,36 @@ pub struct Rules {
     pub leaders: BTreeMap<GroupId, MemberId>,
     /// Other leaders follow from the group's number alone, as on nodes of earlier releases.
     pub leads_by_number: bool,
-    /// Only the voters of a shard have a replica of it.
-    pub is_partial: bool,
+    /// The members that store every group, and neither vote nor lead.
+    pub standbys: BTreeSet<MemberId>,
+    /// The replicas per shard. `None` while a member runs a release without partial replication.
+    pub factor: Option<usize>,
+    /// The number of shards.
+    pub shard_count: u32,
+    /// The stored records of the shards. A shard without one has the default record.
+    pub shards: BTreeMap<GroupId, ShardRecord>,
+}
+
+/// The stored placement of a shard. All lists are sorted. The last three are empty while every member stores the shard.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ShardRecord {
+    /// The number of forced recoveries. See [`crate::epoch_of`].
+    pub epoch: u64,
+    /// The first voters of a new shard or a new epoch. The list is cleared when they have elected a leader.
+    pub founders: Vec<MemberId>,
+    /// The nodes that had the shard when its last move ended.
+    pub replicas: Vec<MemberId>,
+    /// The replicas after the current move, which adds at most one node. It equals `replicas` between moves.
+    pub next: Vec<MemberId>,
+    /// The replicas after all planned moves.
+    pub target: Vec<MemberId>,
+}
+
+impl ShardRecord {
+    /// The node that is copying the shard.
+    pub fn incoming(&self) -> Option<MemberId> {
+        self.next.iter().copied().find(|node| !self.replicas.contains(node))
+    }
 }
 
 /// The placement of one group.
@@ -48,12 +81,14 @@ impl Rules {
     /// The placement of the groups `0..=shards`; empty if there are no nodes. `nodes` is sorted. `lost` are the nodes that have been down
     /// for so long that other nodes replace them as voters.
     pub fn assign(&self, shards: u32, nodes: &[MemberId], lost: &BTreeSet<MemberId>) -> Vec<Assignment> {
-        let count = self.voter_count(nodes);
-        let remaining = nodes.iter().filter(|node| !lost.contains(node)).count();
-        // Three remaining nodes tolerate another failure only if they are the only voters.
-        let drops_lost = self.voters.is_none() && remaining == MIN_VOTERS;
+        let active = self.without_standbys(nodes);
         let mut led: BTreeMap<MemberId, u32> = BTreeMap::new();
         let assign = |group: GroupId| {
+            let nodes = self.partial_record(group, nodes).map_or(&active, |record| &record.next);
+            let count = self.voter_count(nodes);
+            let remaining = nodes.iter().filter(|node| !lost.contains(node)).count();
+            // Three remaining nodes tolerate another failure only if they are the only voters.
+            let drops_lost = self.voters.is_none() && remaining == MIN_VOTERS;
             let chosen = self.leaders.get(&group).copied().filter(|leader| nodes.contains(leader));
             let (mut voters, spare) = self.select(candidates(group, nodes, count, chosen), count);
             voters.sort_unstable();
@@ -69,6 +104,17 @@ impl Rules {
             Some(Assignment { voters, leader })
         };
         (0..=shards).map(GroupId).filter_map(assign).collect()
+    }
+
+    /// The members that can vote. A standby does if no other member exists.
+    pub fn without_standbys(&self, nodes: &[MemberId]) -> Vec<MemberId> {
+        let active: Vec<MemberId> = nodes.iter().copied().filter(|node| !self.standbys.contains(node)).collect();
+        if active.is_empty() { nodes.to_vec() } else { active }
+    }
+
+    /// The record of a shard that only some of these members store. A record that names none of them is left from before a recovery.
+    pub fn partial_record(&self, group: GroupId, nodes: &[MemberId]) -> Option<&ShardRecord> {
+        self.shards.get(&group).filter(|record| record.next.iter().any(|node| nodes.contains(node)))
     }
 
     /// The zones whose loss would leave these voters without a majority.

@@ -35,12 +35,14 @@ impl FeatureLevel {
     pub const WORK_QUEUES: Self = Self(10);
     /// [`queue::Op::Identify`], and the users and QoS 2 exchanges of MQTT sessions.
     pub const EXACTLY_ONCE: Self = Self(10);
-    /// Leader announcements and removal requests, for nodes without a replica of a shard.
+    /// Removal requests, for nodes that give up a replica of a shard.
     pub const OPTIONAL_REPLICAS: Self = Self(10);
     /// The leader's term in the request that starts a forwarding session.
     pub const SESSION_TERMS: Self = Self(10);
     /// The results of rejections, purges and deletions in the log of a shard.
     pub const BATCH_RESULTS: Self = Self(11);
+    /// Stored shard records, added shards, epochs, standbys, shard status messages, and reads through a node without a replica.
+    pub const PARTIAL_REPLICATION: Self = Self(12);
     /// The level of this build.
-    pub const CURRENT: Self = Self::BATCH_RESULTS;
+    pub const CURRENT: Self = Self::PARTIAL_REPLICATION;
 }

@@ -24,6 +24,8 @@ pub enum ShardInput {
     FromLeader { from: MemberId, session: u64, events: Vec<(u64, Event)> },
     /// For the forwarder: another node has announced that it leads the shard.
     LeaderAnnounced { term: storage::Term, leader: MemberId },
+    /// For the forwarder: the shard was recovered, and its leaders before this term must not be used.
+    Recovered(storage::Term),
     /// For the leader.
     Leader(LeaderInput),
     /// For the leader: dead letters that it must send again later.

@@ -249,6 +249,7 @@ pub(crate) const RESOURCES: &[Resource] = resources! {
     "/queues/quorum/{vhost}/{queue}/replicas/delete" { DELETE Administrator Managed replicas::delete }
     "/queues/quorum/replicas/on/{node}/grow" { POST Administrator Global replicas::grow }
     "/queues/quorum/replicas/on/{node}/shrink" { DELETE Administrator Global replicas::shrink }
+    "/shards" { GET Monitoring Global replicas::shards }
     "/rebalance/queues" { POST Administrator Global replicas::rebalance }
 
     "/bindings" { GET Management Filtered bindings::list }

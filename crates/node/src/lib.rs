@@ -17,6 +17,7 @@ pub mod quota;
 pub mod recovery;
 mod restrictions;
 mod settings;
+mod shard_announcer;
 mod shard_manager;
 mod start;
 pub mod startup_repair;

@@ -23,6 +23,7 @@ mod queue_limits;
 mod reliance;
 mod side_effects;
 pub(crate) mod state;
+pub(crate) mod stored_queues;
 mod transfer;
 
 use std::collections::VecDeque;
@@ -59,6 +60,7 @@ use self::queue_limits::DeclaredQueues;
 use self::state::Replicated;
 use crate::exchange_state::ExchangeStateTransfer;
 use crate::first_changes::first_changes;
+use crate::placement::{DEFAULT_REPLICATION_FACTOR, enable_default_factor};
 use crate::settings::Settings;
 
 pub use self::discarded::retained_for_backup;
@@ -185,6 +187,7 @@ impl ReplicatedMetadata {
 
     /// Runs for as long as the node does.
     pub(crate) async fn run(mut self) {
+        self.apply_placement();
         if !self.state.nodes.is_empty() {
             // A caller need not wait for an election.
             self.tell_nodes();
@@ -349,6 +352,9 @@ impl ReplicatedMetadata {
                 for entry in entries {
                     self.apply_entry(entry.index, &entry.payload);
                 }
+                if self.placement.is_stale {
+                    self.apply_placement();
+                }
                 self.state.applied = up_to;
                 self.shards.directory().set_metadata_applied(up_to.0);
                 self.group.applied(up_to);
@@ -376,6 +382,9 @@ impl ReplicatedMetadata {
                     addresses.insert(own.name, own.address);
                     let mut founders = self.shards.membership().formation().founders();
                     founders.retain(|(member, _)| !self.state.forgotten.contains(&member.raw()));
+                    if founders.len() > DEFAULT_REPLICATION_FACTOR && self.shards.directory().is_new() {
+                        self.keep(&Change { vhost: "".into(), op: enable_default_factor().into() }, None);
+                    }
                     for (member, name) in founders {
                         let address = addresses.remove(name.as_str()).unwrap_or_default();
                         let node = NodeRecord { name: name.into(), address };
@@ -472,6 +481,9 @@ impl ReplicatedMetadata {
         match &change.op {
             Op::Admin(op) => {
                 let (applied, side_effects) = admin::apply(self.shards.directory(), &change.vhost, op)?;
+                if let AdminOp::SetParameter { component, .. } | AdminOp::ClearParameter { component, .. } = &**op {
+                    self.placement.is_stale |= **component == *metadata::PLACEMENT;
+                }
                 let gone = side_effects.gone.clone();
                 self.apply_side_effects(side_effects);
                 if let Some(admin::Gone::User(user)) = gone {

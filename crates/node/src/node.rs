@@ -198,10 +198,22 @@ impl Node {
         self.started_at.elapsed()
     }
 
-    /// Whether new clients are turned away: the node is on its way down, or in maintenance.
+    /// Whether the node refuses new clients: it is stopping, is in maintenance mode or is a standby.
     #[must_use]
     pub fn is_closed_to_clients(&self) -> bool {
+        self.is_in_maintenance() || self.is_standby()
+    }
+
+    /// Whether the node is stopping or in maintenance mode.
+    #[must_use]
+    pub fn is_in_maintenance(&self) -> bool {
         self.closed_to_clients.load(Ordering::Acquire)
+    }
+
+    /// Whether the node is configured as a standby, or the cluster still treats it as one.
+    #[must_use]
+    pub fn is_standby(&self) -> bool {
+        self.membership().wants_standby() || self.peers().is_standby(self.peers().me())
     }
 
     /// Turns new clients away, or lets them in again.
@@ -226,7 +238,7 @@ impl Node {
             return ShardId::default();
         }
         let locator = topology.leader_locator(declare.name, declare.arguments);
-        self.membership().shard_for_new_queue(locator.unwrap_or(self.settings.leader_locator))
+        self.membership().shard_for_new_queue(locator.or(self.settings.leader_locator))
     }
 
     /// The name of the cluster, the same on all nodes: the configuration has the first one.

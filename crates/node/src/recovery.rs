@@ -16,6 +16,8 @@ use serde_json::Value;
 use storage::{DiskFs, GroupId, Index, Log, Snapshots, StorageError};
 
 use crate::metadata_task::state::{salvaged_nodes, stored_nodes};
+use crate::metadata_task::stored_queues::StoredQueues;
+use crate::placement::NodeFlag;
 use crate::start::log_options;
 use crate::{Node, Settings};
 
@@ -35,6 +37,8 @@ pub struct LocalCopy {
     pub members: Vec<Member>,
     /// The metadata group, followed by the durable shards.
     pub groups: Vec<GroupCopy>,
+    /// The virtual host and name of each queue in the shards that were placed on other nodes. `None` if there is no such shard.
+    pub missing_queues: Option<Vec<(String, String)>>,
 }
 
 /// A member of the cluster.
@@ -74,7 +78,9 @@ pub fn inspect(settings: &Settings) -> Result<LocalCopy, StartError> {
     }
     let log = store.log();
     let mut groups = Vec::new();
-    for group in (0..=settings.durable_shards).map(GroupId) {
+    let stored = StoredQueues::read(&store)?;
+    let count = shards::replica_snapshot::stored_shard_count(&store, settings.durable_shards);
+    for group in (0..=count.max(stored.placement.shard_count())).map(GroupId) {
         groups.push(GroupCopy {
             configuration: cluster::stored_members(log, group)?.unwrap_or_default(),
             last_index: log.status(group).map_or(0, |status| status.last.0),
@@ -91,7 +97,15 @@ pub fn inspect(settings: &Settings) -> Result<LocalCopy, StartError> {
     // Without the cluster's ID, no running node would be recognized as a member.
     formation.restore_if_lost(log)?;
     let cluster = formation.cluster_id();
-    Ok(LocalCopy { cluster, me: MemberId::of(store.node_id()), members, groups })
+    // Without records, a node lacks a shard only if it has just joined.
+    let is_missing = |group: GroupId| {
+        let copy = groups.get(group.0 as usize);
+        stored.placement.shards.contains_key(&group) && copy.is_none_or(|copy| copy.configuration.is_empty())
+    };
+    let missing = stored.shards.iter().filter(|(_, shard)| is_missing(durable::shard_group(**shard)));
+    let missing_queues = (stored.placement.shards.keys().any(|group| is_missing(*group)))
+        .then(|| missing.map(|((vhost, name), _)| (vhost.to_string(), name.to_string())).collect());
+    Ok(LocalCopy { cluster, me: MemberId::of(store.node_id()), members, groups, missing_queues })
 }
 
 /// What a stopped node with corrupt data still knows: its cluster's ID, and addresses of other nodes. Either can be missing.
@@ -117,7 +131,11 @@ fn check_segments(settings: &Settings) -> Result<(), StorageError> {
     storage::Segments::open(Arc::new(DiskFs), &dir.join("segments"), identity.node, Default::default()).map(drop)
 }
 
-fn last_write_ms(log: &Log, group: GroupId) -> Result<Option<u64>, StorageError> {
+/// The time of a shard's newest log entry, in milliseconds since 1970. `None` if the log has no entry with a timestamp.
+///
+/// # Errors
+/// The log cannot be read.
+pub fn last_write_ms(log: &Log, group: GroupId) -> Result<Option<u64>, StorageError> {
     let Some(status) = log.status(group) else { return Ok(None) };
     for index in (status.compacted.0.0 + 1..=status.last.0).rev().take(MAX_SEARCHED_ENTRIES) {
         let entries = log.entries(group, Index(index), 1)?;
@@ -169,8 +187,9 @@ impl Node {
         let removals = former.iter().map(|node| ClusterOp::RemoveNode { member: node.member.raw() });
         // The log can contain the removal of this node, for example after an interrupted reset.
         let addition = ClusterOp::AddNode { member: self.peers().me().raw(), node: self.peers().own_record() };
-        for op in removals.chain([addition]) {
-            let change = Change { vhost: "".into(), op: op.into() };
+        let promotion = self.is_standby().then(|| NodeFlag::Standby.set(self.peers().me(), false).into());
+        for op in removals.chain([addition]).map(metadata::Op::from).chain(promotion) {
+            let change = Change { vhost: "".into(), op };
             self.metadata().send(MetadataInput::Change { change, reply_to: None });
         }
         self.invalidate_restore_progress();

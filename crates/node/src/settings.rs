@@ -185,14 +185,11 @@ pub struct Settings {
     pub shards: usize,
     /// What it takes to be one of several nodes; `None`: the node is alone.
     pub cluster: Option<ClusterSettings>,
-    /// Node tags, and how voters are placed.
+    /// Node tags, and how replicas and voters are placed.
     pub placement: PlacementSettings,
-    /// Only the voters of a shard store it. It must be the same on all nodes. Only tests set it, because backups, recovery and
-    /// stream consumers need a local replica.
-    pub partial_replication: bool,
-    /// The leader locator of queues for which neither a policy nor an argument sets one.
-    pub leader_locator: LeaderLocator,
-    /// Shards of durable queues. Fixed when a data directory is made.
+    /// The leader locator of queues for which neither a policy nor an argument sets one. `None`: it depends on the placement.
+    pub leader_locator: Option<LeaderLocator>,
+    /// The durable shards with which a new cluster begins. It must be the same on all nodes, and only tests change it.
     pub durable_shards: u32,
 }
 
@@ -256,8 +253,7 @@ impl Default for Settings {
             shards: 0,
             cluster: None,
             placement: PlacementSettings::default(),
-            partial_replication: false,
-            leader_locator: LeaderLocator::default(),
+            leader_locator: None,
             durable_shards: 12,
         }
     }

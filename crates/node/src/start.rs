@@ -23,7 +23,8 @@ use crate::metadata_task::state::restore_replicated;
 use crate::node::{Counters, Node, Recovered};
 use crate::quota::Quotas;
 use crate::settings::Settings;
-use crate::shard_manager::ShardManager;
+use crate::shard_announcer::announce_shards;
+use crate::shard_manager::manage_shards;
 
 /// A reserve file is one part in so many of an ordinary one: it takes acknowledgements and removals only.
 const RESERVE_SHARE: u32 = 8;
@@ -121,6 +122,7 @@ impl Node {
             (false, shards) => shards,
         };
         let table = ShardTable::new(memory_shards, settings.durable_shards, wanted.has_links());
+        table.grow(shards::replica_snapshot::stored_shard_count(&store, settings.durable_shards));
         let peers =
             Arc::new(Peers::new(wanted.clone(), store.node_id(), run, store.snapshots().clone(), admin_requests));
         let groups = Groups::new(Arc::clone(&peers), table, &store);
@@ -205,6 +207,7 @@ impl Node {
         let replicas = shards::replica_snapshot::restore_all(
             &self.store,
             settings.durable_shards,
+            shards.table().shard_count(),
             self.peers().me(),
             &declared_streams,
         )?;
@@ -247,12 +250,8 @@ impl Node {
         let groups = self.groups();
         let Recovered { groups: starts, lost } = std::mem::take(&mut *self.recovered.lock());
         self.membership().join(starts).await.map_err(|error| StartError::from(error).of_replica())?;
-        for shard in self.shards.table().shard_ids() {
-            // With full replication, an open replica never closes.
-            if self.settings.partial_replication || groups.status(shard).is_none() {
-                abort_on_panic::spawn(ShardManager::new(Arc::clone(&self.shards), shard).run());
-            }
-        }
+        abort_on_panic::spawn(manage_shards(Arc::clone(&self.shards)));
+        abort_on_panic::spawn(announce_shards(Arc::clone(&self.shards)));
         while let Err(error) = self.wait_for_metadata().await {
             match groups.slow_disks() {
                 slow if slow.is_empty() => {

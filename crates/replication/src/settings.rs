@@ -31,6 +31,8 @@ pub struct ClusterSettings {
     pub full_restart_timeout_ms: u64,
     /// How long a leader may be silent before it is replaced, in milliseconds. Longer on links that are slow or lose much.
     pub election_timeout_ms: u64,
+    /// `cluster.standby`: the node stores all data, but never votes, leads or serves clients.
+    pub is_standby: bool,
 }
 
 impl ClusterSettings {
@@ -48,6 +50,7 @@ impl ClusterSettings {
             lost_after_ms: 60_000,
             full_restart_timeout_ms: 0,
             election_timeout_ms: 1000,
+            is_standby: false,
         }
     }
 

@@ -1,9 +1,10 @@
 //! The shards of a node: their mailboxes, their local replicas and their load.
 
 use std::any::Any;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
-use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -12,14 +13,15 @@ use inboxes::{ReplicaInput, ShardInput, ShardSlot};
 use parking_lot::{Mutex, RwLock};
 use queue::QueueId;
 use runtime::Mailbox;
-use storage::Term;
 use tokio::runtime::Handle;
 use topology::{QueueLocation, ShardId};
+
+use crate::wire::ShardStatus;
 
 /// Assigned queues that have not appeared after this time no longer count: their declarations have failed.
 const DECLARE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The load of a durable shard. Every replica applies every entry, so each node measures all shards.
+/// The load of a durable shard. The local replica measures it. Without one, it comes from the leader's announcements.
 #[derive(Debug, Default)]
 pub struct ShardLoad {
     queues: AtomicU64,
@@ -29,7 +31,7 @@ pub struct ShardLoad {
 }
 
 impl ShardLoad {
-    /// Sets the number of queues. Only the replica calls it.
+    /// Sets the number of queues.
     pub fn set_queues(&self, count: usize) {
         let (count, before) = (count as u64, self.queues());
         if count != before {
@@ -49,7 +51,7 @@ impl ShardLoad {
         self.queues.load(Relaxed)
     }
 
-    /// The number of published messages that this node has applied since it started.
+    /// The number of published messages that this node has counted since it started.
     pub fn messages(&self) -> u64 {
         self.messages.load(Relaxed)
     }
@@ -70,23 +72,39 @@ pub trait InlineTurn: Any + Send + Sync {
     fn take_turn(&self, inbox: &Mailbox<ShardInput>, runtime: &Handle, limits: InlineLimits);
 }
 
+/// A leader's status message.
+#[derive(Clone, Debug)]
+pub struct Announcement {
+    /// The sender.
+    pub leader: MemberId,
+    /// When it arrived, on the clock of [`crate::Peers::now`].
+    pub received_at: Duration,
+    /// Its contents.
+    pub status: ShardStatus,
+}
+
 #[derive(Debug, Default)]
 struct DurableShard {
     /// `None` while this node has no replica. The shard's task owns the replica.
     replica: RwLock<Option<Weak<dyn InlineTurn>>>,
-    /// The leader announcement with the highest term so far.
-    announced: Mutex<Option<(Term, MemberId)>>,
+    /// The latest announcement of the highest term so far.
+    announced: Mutex<Option<Arc<Announcement>>>,
     load: ShardLoad,
 }
 
 /// Maps queue locations to mailboxes.
 #[derive(Debug)]
 pub struct ShardTable {
-    /// By slot: this node's in-memory shards, then the durable shards, then the in-memory shards of other nodes.
+    /// By slot: this node's in-memory shards, the initial durable shards, the in-memory shards of other nodes, and all durable shards
+    /// that can be added. A connection's state grows with its highest slot, so the rare slots are last.
     mailboxes: Box<[Arc<Mailbox<ShardInput>>]>,
-    /// The slots of the durable shards.
-    durable_range: Range<usize>,
-    /// By [`ShardId`].
+    /// The number of this node's in-memory shards.
+    memory_count: usize,
+    /// The slots for the in-memory shards of other nodes.
+    remote_range: Range<usize>,
+    /// The number of durable shards that exist. It only grows.
+    shard_count: AtomicU32,
+    /// By [`ShardId`], for all shards that can exist.
     durable: Box<[DurableShard]>,
     /// The raw member ID that each remote slot is assigned to, or 0. It changes only while `surplus_owners` is locked.
     remote_owners: Box<[AtomicU64]>,
@@ -105,12 +123,14 @@ fn slots(range: Range<usize>) -> impl ExactSizeIterator<Item = ShardSlot> + Clon
 impl ShardTable {
     /// Creates the mailboxes. A node that `has_links` also gets a slot for each other node that a cluster can have.
     pub fn new(memory_shards: usize, durable_shards: u32, has_links: bool) -> Self {
-        let durable_range = memory_shards..memory_shards + durable_shards as usize;
+        let remote_start = memory_shards + durable_shards as usize;
         let remote = if has_links { MAX_MEMBERS - 1 } else { 0 };
         Self {
-            mailboxes: (0..durable_range.end + remote).map(|_| Arc::default()).collect(),
-            durable_range,
-            durable: (0..durable_shards).map(|_| DurableShard::default()).collect(),
+            mailboxes: (0..memory_shards + remote + ShardId::MAX_COUNT as usize).map(|_| Arc::default()).collect(),
+            memory_count: memory_shards,
+            remote_range: remote_start..remote_start + remote,
+            shard_count: AtomicU32::new(durable_shards),
+            durable: (0..ShardId::MAX_COUNT).map(|_| DurableShard::default()).collect(),
             remote_owners: (0..remote).map(|_| AtomicU64::new(0)).collect(),
             surplus_owners: Mutex::default(),
             assigned_at: Mutex::default(),
@@ -123,7 +143,10 @@ impl ShardTable {
     pub fn slot(&self, location: QueueLocation) -> ShardSlot {
         ShardSlot::from_index(match location {
             QueueLocation::LocalMemory(index) => index as usize,
-            QueueLocation::Durable(shard) => self.durable_range.start + shard.index(),
+            QueueLocation::Durable(shard) => match self.memory_count + shard.index() {
+                initial if initial < self.remote_range.start => initial,
+                added => added + self.remote_range.len(),
+            },
             QueueLocation::RemoteMemory(owner) => self.remote_index(owner),
         })
     }
@@ -153,7 +176,7 @@ impl ShardTable {
             }
             last
         };
-        self.durable_range.end + find(owner).unwrap_or_else(assign)
+        self.remote_range.start + find(owner).unwrap_or_else(assign)
     }
 
     /// Frees the remote slots of all nodes except those to `keep`.
@@ -167,7 +190,7 @@ impl ShardTable {
     /// The remote slots that are assigned, with their nodes.
     pub fn remote_owners(&self) -> Vec<(ShardSlot, MemberId)> {
         let surplus = self.surplus_owners.lock().clone();
-        let last = ShardSlot::from_index(self.mailboxes.len() - 1);
+        let last = ShardSlot::from_index(self.remote_range.end - 1);
         let owners = self.remote_slots().zip(self.remote_owners.iter().map(|owner| owner.load(Acquire)));
         let owners = owners.chain(surplus.into_iter().map(|owner| (last, owner)));
         owners.filter_map(|(slot, owner)| Some((slot, MemberId::from_raw(owner)?))).collect()
@@ -175,7 +198,7 @@ impl ShardTable {
 
     /// The location of an in-memory queue that this node owns.
     pub fn memory_location(&self, queue: QueueId) -> QueueLocation {
-        QueueLocation::LocalMemory((metadata::index_of(queue) % self.durable_range.start as u64) as u32)
+        QueueLocation::LocalMemory((metadata::index_of(queue) % self.memory_count as u64) as u32)
     }
 
     /// The mailbox of a shard's task.
@@ -195,57 +218,73 @@ impl ShardTable {
     }
 
     pub(crate) fn broadcast(&self, input: impl Fn() -> ShardInput) {
-        self.mailboxes.iter().for_each(|mailbox| mailbox.send(input()));
+        self.slots().for_each(|slot| self.mailbox(slot).send(input()));
     }
 
     /// The durable shard in a slot.
     pub fn shard_id(&self, slot: ShardSlot) -> Option<ShardId> {
-        self.is_durable(slot).then(|| ShardId((slot.index() - self.durable_range.start) as u32))
+        let skipped = if slot.index() < self.remote_range.start { 0 } else { self.remote_range.len() };
+        self.is_durable(slot).then(|| ShardId((slot.index() - self.memory_count - skipped) as u32))
     }
 
     /// Whether a slot has one of this node's in-memory shards.
     pub fn is_local_memory(&self, slot: ShardSlot) -> bool {
-        slot.index() < self.durable_range.start
+        slot.index() < self.memory_count
     }
 
     /// Whether a slot has a durable shard.
     pub fn is_durable(&self, slot: ShardSlot) -> bool {
-        self.durable_range.contains(&slot.index())
+        !self.is_local_memory(slot) && !self.is_remote(slot)
     }
 
     /// Whether a slot has another node's in-memory shard.
     pub fn is_remote(&self, slot: ShardSlot) -> bool {
-        slot.index() >= self.durable_range.end
+        self.remote_range.contains(&slot.index())
     }
 
-    /// All slots.
+    /// The number of slots that can ever exist.
+    pub fn capacity(&self) -> usize {
+        self.mailboxes.len()
+    }
+
+    /// All slots that exist.
     pub fn slots(&self) -> impl ExactSizeIterator<Item = ShardSlot> + Clone + use<> {
-        slots(0..self.mailboxes.len())
+        slots(0..self.memory_count + self.remote_range.len() + self.shard_count() as usize)
     }
 
     /// All slots except the remote ones.
-    pub fn own_slots(&self) -> impl ExactSizeIterator<Item = ShardSlot> + Clone + use<> {
-        slots(0..self.durable_range.end)
+    pub fn own_slots(&self) -> impl Iterator<Item = ShardSlot> + Clone + use<> {
+        self.memory_slots().chain(self.durable_slots())
     }
 
     /// The slots of this node's in-memory shards.
     pub fn memory_slots(&self) -> impl ExactSizeIterator<Item = ShardSlot> + Clone + use<> {
-        slots(0..self.durable_range.start)
+        slots(0..self.memory_count)
     }
 
     /// The slots of the durable shards.
-    pub fn durable_slots(&self) -> impl ExactSizeIterator<Item = ShardSlot> + Clone + use<> {
-        slots(self.durable_range.clone())
+    pub fn durable_slots(&self) -> impl Iterator<Item = ShardSlot> + Clone + use<> {
+        slots(self.memory_count..self.remote_range.start).chain(slots(self.remote_range.end..self.slots().len()))
     }
 
     /// The slots for the in-memory shards of other nodes.
     pub fn remote_slots(&self) -> impl ExactSizeIterator<Item = ShardSlot> + Clone + use<> {
-        slots(self.durable_range.end..self.mailboxes.len())
+        slots(self.remote_range.clone())
+    }
+
+    /// The number of durable shards.
+    pub fn shard_count(&self) -> u32 {
+        self.shard_count.load(Acquire)
+    }
+
+    /// Raises the number of durable shards. The caller has started their tasks.
+    pub fn grow(&self, count: u32) {
+        self.shard_count.fetch_max(count.min(ShardId::MAX_COUNT), Release);
     }
 
     /// All durable shards of the cluster.
     pub fn shard_ids(&self) -> impl ExactSizeIterator<Item = ShardId> + Clone + use<> {
-        ShardId::all(self.durable.len() as u32)
+        ShardId::all(self.shard_count())
     }
 
     /// Registers or removes this node's replica of a shard.
@@ -263,18 +302,25 @@ impl ShardTable {
         location.shard().map_or(!location.is_remote(), |shard| self.local_replica(shard).is_some())
     }
 
-    /// Records a leader announcement and passes it to the shard. Returns `None` if the shard does not exist.
-    pub(crate) fn leader_announced(&self, shard: ShardId, term: Term, leader: MemberId) -> Option<()> {
-        let mut announced = self.durable.get(shard.index())?.announced.lock();
-        if announced.is_none_or(|(known, _)| known <= term) {
-            *announced = Some((term, leader));
-            self.durable_mailbox(shard).send(ShardInput::LeaderAnnounced { term, leader });
+    /// Records an announcement. Returns `false` if one of a later term is known.
+    pub(crate) fn record_announcement(&self, new: Announcement) -> bool {
+        let shard = &self.durable[new.status.shard.index()];
+        let mut announced = shard.announced.lock();
+        if announced.as_ref().is_some_and(|known| known.status.term > new.status.term) {
+            return false;
         }
-        Some(())
+        if shard.replica.read().is_none() {
+            shard.load.set_queues(usize::try_from(new.status.queues).unwrap_or(usize::MAX));
+            let previous = announced.as_ref().filter(|known| known.status.term == new.status.term);
+            shard.load.add_messages(previous.map_or(0, |it| new.status.messages.saturating_sub(it.status.messages)));
+        }
+        *announced = Some(Arc::new(new));
+        true
     }
 
-    pub(crate) fn announced_leader(&self, shard: ShardId) -> Option<(Term, MemberId)> {
-        *self.durable.get(shard.index())?.announced.lock()
+    /// The latest announcement of a shard. Its sender may have failed since.
+    pub fn announcement(&self, shard: ShardId) -> Option<Arc<Announcement>> {
+        self.durable.get(shard.index())?.announced.lock().clone()
     }
 
     /// The load of a durable shard.
@@ -286,31 +332,31 @@ impl ShardTable {
     pub(crate) fn assign_queue(&self, now: Duration, choose: impl FnOnce() -> ShardId) -> ShardId {
         let mut assigned_at = self.assigned_at.lock();
         if now.saturating_sub(std::mem::replace(&mut *assigned_at, now)) > DECLARE_TIMEOUT {
-            self.durable.iter().for_each(|shard| shard.load.declaring.store(0, Relaxed));
+            self.shard_ids().for_each(|shard| self.load(shard).declaring.store(0, Relaxed));
         }
         let shard = choose();
         self.load(shard).declaring.fetch_add(1, Relaxed);
         shard
     }
 
-    /// Chooses round-robin among the shards that this node `leads`, or among all shards if it leads none.
-    pub(crate) fn next_led_shard(&self, leads: impl Fn(&ShardId) -> bool) -> ShardId {
+    /// Chooses round-robin among these shards.
+    pub(crate) fn next_in_turn(&self, shards: &[ShardId]) -> ShardId {
         let turn = self.round_robin.fetch_add(1, Relaxed);
-        let led: Vec<ShardId> = self.shard_ids().filter(leads).collect();
-        if led.is_empty() { ShardId((turn % self.durable.len()) as u32) } else { led[turn % led.len()] }
+        shards.get(turn % shards.len().max(1)).copied().unwrap_or_default()
     }
 
-    /// The shard with the fewest queues, on the node with the fewest queues. A shard counts for its preferred leader, so a short outage
-    /// does not skew the lasting distribution.
-    pub(crate) fn least_loaded_shard(&self, leaders: &[MemberId]) -> ShardId {
+    /// Among the `candidates`, the shard with the fewest queues, on the node with the fewest queues. A shard counts for its preferred
+    /// leader, so a short outage does not skew the lasting distribution.
+    pub(crate) fn least_loaded_shard(&self, candidates: &[ShardId], leaders: &[MemberId]) -> ShardId {
         let leader_of = |shard: ShardId| leaders.get(shard.index()).copied();
-        let counts: Vec<u64> =
-            self.durable.iter().map(|it| it.load.queues() + it.load.declaring.load(Relaxed)).collect();
-        let shards = self.shard_ids();
-        let of_node = |node: Option<MemberId>| -> u64 {
-            shards.clone().filter(|shard| leader_of(*shard) == node).map(|shard| counts[shard.index()]).sum()
-        };
-        shards.clone().min_by_key(|shard| (of_node(leader_of(*shard)), counts[shard.index()])).unwrap_or_default()
+        let count = |shard| self.load(shard).queues().saturating_add(self.load(shard).declaring.load(Relaxed));
+        let mut of_nodes: BTreeMap<Option<MemberId>, u64> = BTreeMap::new();
+        for shard in self.shard_ids() {
+            let total = of_nodes.entry(leader_of(shard)).or_default();
+            *total = total.saturating_add(count(shard));
+        }
+        let rank = |shard: &ShardId| (of_nodes.get(&leader_of(*shard)), count(*shard));
+        candidates.iter().copied().min_by_key(rank).unwrap_or_default()
     }
 }
 
@@ -325,7 +371,11 @@ mod tests {
             .map(QueueLocation::LocalMemory)
             .into_iter()
             .chain(table.shard_ids().map(QueueLocation::Durable))
-            .chain([9, 7].map(QueueLocation::RemoteMemory));
+            .chain((1..MAX_MEMBERS as u64).map(QueueLocation::RemoteMemory))
+            .chain([3, 4].map(ShardId).map(QueueLocation::Durable));
+        table.grow(5);
+        assert_eq!(locations.clone().count(), table.slots().len());
+        assert!(table.durable_slots().eq(table.shard_ids().map(|shard| table.durable_slot(shard))));
         for (location, slot) in locations.zip(table.slots()) {
             assert_eq!(table.slot(location), slot);
             assert_eq!((table.shard_id(slot), table.is_remote(slot)), (location.shard(), location.is_remote()));

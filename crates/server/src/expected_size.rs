@@ -45,7 +45,7 @@ pub(crate) async fn wait(config: &Config, broker: &Broker, on_wait: impl FnOnce(
         needed == 1
             // An older member serves clients, so this node stores their messages and must not give way to another cluster.
             || broker.admin().durable_queue_count() > 0
-            || broker.node().membership().nodes().iter().filter(|node| node.has_assigned_roles).count() >= needed
+            || broker.node().membership().nodes().iter().filter(|node| node.has_assigned_roles && !node.is_standby).count() >= needed
     };
     if !may_serve() {
         tracing::info!(

@@ -173,6 +173,7 @@ fn cluster(config: &Config) -> anyhow::Result<Option<ClusterSettings>> {
         lost_after_ms: cluster.lost_after_ms,
         full_restart_timeout_ms: cluster.full_restart_timeout_ms,
         election_timeout_ms: cluster.election_timeout_ms,
+        is_standby: cluster.is_standby,
     }))
 }
 

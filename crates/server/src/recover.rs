@@ -52,6 +52,9 @@ pub(crate) struct RecoverArgs {
     /// Print the report and change nothing
     #[arg(long, conflicts_with = "yes")]
     dry_run: bool,
+    /// Recover although some shards were placed on other nodes; their queues lose all messages
+    #[arg(long)]
+    accept_loss: bool,
     /// Do not ask for confirmation
     #[arg(long, short)]
     yes: bool,
@@ -76,6 +79,11 @@ pub(crate) fn run(args: &RecoverArgs) -> anyhow::Result<()> {
             let running = peers.running().unwrap_or_default();
             check(&copy, running)?;
             check_addresses(&copy, running, listed)?;
+            ensure!(
+                copy.missing_queues.is_none() || args.accept_loss || args.dry_run,
+                "this node does not store every shard, and nothing was changed. Recover a standby if there is one. Otherwise pass \
+                 --accept-loss to continue without the messages of the listed queues"
+            );
         }
         Err(StartError::Replica(corruption)) => {
             writeln!(
@@ -277,7 +285,7 @@ fn report(copy: &LocalCopy, running: Option<&[RunningNode]>) -> String {
     }
     let _ = writeln!(text, "\n{:10}  {:9}  {:>10}  Last write", "Raft group", "Role", "Last index");
     for (number, group) in copy.groups.iter().enumerate() {
-        let name = if number == 0 { "metadata".to_owned() } else { format!("shard {number}") };
+        let name = if number == 0 { "metadata".to_owned() } else { format!("shard {}", number - 1) };
         let role = match &group.configuration {
             members if members.is_empty() => "no data",
             members if members.voters.contains(&copy.me) => "voter",
@@ -290,7 +298,10 @@ fn report(copy: &LocalCopy, running: Option<&[RunningNode]>) -> String {
     let _ = writeln!(text, "\nNewest queue operation in this copy: {}", newest.as_deref().unwrap_or("none in the log"));
     let missing = copy.groups.iter().filter(|group| group.configuration.is_empty()).count();
     if missing > 0 {
-        let _ = writeln!(text, "This node never received {missing} of the Raft groups. Their queues will be empty.");
+        let _ = writeln!(text, "This node does not store {missing} of the Raft groups. Their queues will be empty.");
+    }
+    for (vhost, queue) in copy.missing_queues.iter().flatten() {
+        let _ = writeln!(text, "Missing: queue '{}' in vhost '{}'", queue.escape_debug(), vhost.escape_debug());
     }
     text
 }
@@ -311,7 +322,8 @@ mod tests {
     fn a_partial_node_list_does_not_account_for_members_without_an_address() {
         let ids = [1, 2, 3].map(|raw| MemberId::from_raw(raw).expect("it is not zero"));
         let group = GroupCopy { configuration: Configuration::of_voters(ids), last_index: 1, last_write_ms: None };
-        let copy = LocalCopy { cluster: [0; 16], me: ids[0], members: Vec::new(), groups: vec![group] };
+        let copy =
+            LocalCopy { cluster: [0; 16], me: ids[0], members: Vec::new(), groups: vec![group], missing_queues: None };
         assert_eq!([0, 2, 3].map(|listed| check_addresses(&copy, &[], listed).is_ok()), [false, false, true]);
     }
 }

@@ -1,11 +1,14 @@
 //! The client side of a shard, and the choice of the node to which it forwards.
 
 use cluster::MemberId;
-use inboxes::ShardSlot;
+use inboxes::{Event, ShardSlot};
 use storage::Term;
 
 use crate::connections::{Disk, ShardConnections};
 use crate::forwarder::{Forwarder, Transport};
+
+const SHARD_RECOVERED: &str =
+    "a queue with unacknowledged messages of this connection was recovered from the loss of its replicas";
 
 /// The shard's task owns it, so it outlives a replica.
 pub(crate) struct Clients {
@@ -17,18 +20,33 @@ pub(crate) struct Clients {
     term: Term,
     /// The leader of that term, if it has announced itself. It overrides the local replica, which may have left the group.
     announced: Option<MemberId>,
+    /// The epoch in which the forwarder's deliveries were made.
+    epoch: u64,
 }
 
 impl Clients {
     pub(crate) fn new(slot: ShardSlot, incarnation: u64) -> Self {
         let (forwarder, connections) = (Forwarder::new(slot, incarnation), ShardConnections::new(Disk::Remote));
-        Self { forwarder, connections, has_had_leader: false, term: Term(0), announced: None }
+        Self { forwarder, connections, has_had_leader: false, term: Term(0), announced: None, epoch: 0 }
     }
 
-    /// The local replica knows the leader of this term.
-    pub(crate) fn note_leader_term(&mut self, term: Term) {
-        if term > self.term {
+    /// Leaders of earlier terms must not be used. Returns whether the term is new.
+    pub(crate) fn note_leader_term(&mut self, term: Term) -> bool {
+        let is_new = term > self.term;
+        if is_new {
             (self.term, self.announced) = (term, None);
+        }
+        is_new
+    }
+
+    /// Closes the connections that have deliveries from before a recovery of the shard. A recovered queue can give their sequence
+    /// numbers to new messages, which a late acknowledgement would remove.
+    pub(crate) fn drop_deliveries_of_earlier_epoch(&mut self) {
+        let epoch = cluster::epoch_of(self.term);
+        if std::mem::replace(&mut self.epoch, epoch) != epoch {
+            for connection in self.forwarder.drop_deliveries() {
+                self.connections.send(connection, Event::Close(SHARD_RECOVERED.into()));
+            }
         }
     }
 
@@ -41,6 +59,7 @@ impl Clients {
 
     /// Begins a session with the leader of the highest known term.
     pub(crate) fn connect(&mut self, leader: Option<MemberId>, transport: &impl Transport) {
+        self.drop_deliveries_of_earlier_epoch();
         let term = (self.term > Term(0)).then_some(self.term.0);
         self.forwarder.connect(leader, term, &mut self.connections, transport);
     }

@@ -52,7 +52,7 @@ pub use leader::serve::AWAITS_BLOCKED_MESSAGES;
 pub use lease_check::LeaseCheck;
 pub use publish_name::{PUBLISH_NUMBER_BITS, REASON_UNKNOWN};
 pub use routing_keys::{sender_selected, split_envelope, without_bcc};
-pub use shards::{Shards, close_replica, open_replica, start_memory_shards, start_replica};
+pub use shards::{Shards, add_shards, close_replica, open_replica, start_memory_shards, start_replica};
 pub use staging::routes::{Route, RouteCache, Versions};
 pub use staging::turns::{Turn, Turns};
 pub use staging::{OWN_BUFFER_BYTES, Record, Sent, Staging};

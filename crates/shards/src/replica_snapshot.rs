@@ -143,29 +143,35 @@ pub fn checkpoint_streams(fs: &dyn FileSystem, from: &Path, to: &Path, shard_id:
     snapshot::store_at(fs, to, &checkpoint_path(to, shard_id), &bytes)
 }
 
-/// Recovers all replicas of a node, in parallel. Returns `None` for a closed replica, and completes its deletion.
+/// Whether the log or a snapshot has any state of a shard, which can be a tombstone.
+pub fn has_stored_state(store: &Store, shard_id: ShardId) -> bool {
+    store.log().status(shard_group(shard_id)).is_some() || store.fs().open(&path(store.dir(), shard_id)).is_ok()
+}
+
+/// The number of shards that a data directory knows of: the `initial` ones, and the added ones up to the last that it stores.
+pub fn stored_shard_count(store: &Store, initial: u32) -> u32 {
+    (initial..ShardId::MAX_COUNT).rfind(|id| has_stored_state(store, ShardId(*id))).map_or(initial, |last| last + 1)
+}
+
+/// Recovers the replicas of `count` shards, in parallel. Returns `None` for a closed replica, and completes its deletion. It does the
+/// same for a shard that was added after the `initial` ones and that this node has never stored.
 /// If corruption is accepted, `declared_streams` names the streams that a shard must keep even if it has lost its record of them.
 ///
 /// # Errors
-/// As `restore`, and data on more shards.
+/// As `restore`.
 pub fn restore_all(
     store: &Store,
-    durable_shards: u32,
+    initial: u32,
+    count: u32,
     me: MemberId,
     declared_streams: &[(ShardId, QueueId)],
 ) -> Result<Vec<Option<Restored>>, StartError> {
-    if store.log().status(shard_group(ShardId(durable_shards))).is_some() {
-        let text = format!(
-            "the data directory has more than the {durable_shards} durable shards that the node is configured \
-                 with"
-        );
-        return Err(StartError::Links(text));
-    }
     remove_temporary_files(&**store.fs(), store.dir());
     std::thread::scope(|scope| {
         let restore = |shard_id: ShardId| {
             scope.spawn(move || {
-                if cluster::has_tombstone(store.log(), shard_group(shard_id)) {
+                let was_never_stored = shard_id.0 >= initial && !has_stored_state(store, shard_id);
+                if was_never_stored || cluster::has_tombstone(store.log(), shard_group(shard_id)) {
                     delete(store, shard_id)?;
                     return Ok(None);
                 }
@@ -176,7 +182,7 @@ pub fn restore_all(
                 Ok(Some(restore(store, shard_id, is_sole_replica, &own)?))
             })
         };
-        let shards: Vec<_> = ShardId::all(durable_shards).map(restore).collect();
+        let shards: Vec<_> = ShardId::all(count).map(restore).collect();
         let restored = shards.into_iter().map(|it| it.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
         restored.collect()
     })

@@ -92,6 +92,12 @@ impl ReplicaState {
         self.context.table().mailbox(self.slot)
     }
 
+    /// The size of the messages in all queues and streams.
+    pub(crate) fn stored_bytes(&self) -> u64 {
+        let streams = streams_of(&self.queues).into_iter().filter_map(|id| self.context.stream_status(id));
+        self.queues.queues().map(|(_, queue)| queue.storage_bytes()).chain(streams.map(|stream| stream.bytes)).sum()
+    }
+
     pub(crate) fn has_other_replicas(&self) -> bool {
         self.group.view().is_some_and(|view| view.configuration.members().len() > 1)
     }

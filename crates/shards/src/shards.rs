@@ -62,7 +62,7 @@ impl Shards {
         let context = Arc::new(ShardContext::new(settings, store, directory, membership));
         let memory_shards =
             context.table().memory_slots().map(|it| Mutex::new(MemoryShard::new(it, &context))).collect();
-        let durable_tasks = context.table().shard_ids().map(|_| OnceLock::new()).collect();
+        let durable_tasks = ShardId::all(ShardId::MAX_COUNT).map(|_| OnceLock::new()).collect();
         Self { context, memory_shards, durable_tasks }
     }
 
@@ -92,6 +92,11 @@ impl Shards {
         }
     }
 
+    /// The size of the messages in this node's replica of a shard. It visits every queue of the shard.
+    pub fn replica_bytes(&self, id: ShardId) -> Option<u64> {
+        self.with_replica(id, |replica| replica.state().stored_bytes())
+    }
+
     fn durable_task(&self, id: ShardId) -> Option<Arc<SharedTask>> {
         self.durable_tasks[id.index()].get()?.upgrade()
     }
@@ -105,6 +110,13 @@ impl Shards {
 /// Starts the task of a durable shard. Without `restored`, it has no replica and only forwards.
 pub fn start_replica(shards: &Shards, id: ShardId, restored: Option<Restored>) {
     shards.durable_tasks[id.index()].get_or_init(|| SharedTask::start(&shards.context, id, restored));
+}
+
+/// Raises the number of durable shards. The new ones have no replica on this node yet.
+pub fn add_shards(shards: &Shards, count: u32) {
+    (shards.table().shard_count()..count.min(ShardId::MAX_COUNT))
+        .for_each(|id| start_replica(shards, ShardId(id), None));
+    shards.table().grow(count);
 }
 
 /// Gives a shard an empty replica on this node. The caller then opens its Raft group.
@@ -129,6 +141,7 @@ pub async fn close_replica(shards: &Shards, id: ShardId, tombstone: impl Future<
     let replica = task.detach_replica(shards, id).await;
     tombstone.await;
     blocking(move || replica.map(Replica::release)).await;
+    shards.store().log().reclaim_dead_space();
     loop {
         let store = Arc::clone(shards.store());
         let Err(error) = blocking(move || replica_snapshot::delete(&store, id)).await else { return };

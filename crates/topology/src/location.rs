@@ -7,6 +7,9 @@ use std::fmt;
 pub struct ShardId(pub u32);
 
 impl ShardId {
+    /// The most durable shards of a cluster. Each is a Raft group with its own heartbeats, timers and task.
+    pub const MAX_COUNT: u32 = 256;
+
     /// The IDs in a cluster with `count` durable shards.
     pub fn all(count: u32) -> impl ExactSizeIterator<Item = Self> + Clone {
         (0..count).map(Self)

@@ -37,6 +37,7 @@ mod queues_of_clusters;
 mod races;
 mod recovery;
 mod relaxed_validation;
+mod scaling;
 mod shared_prefetch;
 mod shovels_of_clusters;
 mod stale_decisions;

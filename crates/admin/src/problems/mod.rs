@@ -11,6 +11,7 @@ mod node;
 mod policies;
 pub(crate) mod queues;
 mod restores;
+mod shards;
 mod storage_limits;
 
 use durable::METADATA;
@@ -25,7 +26,7 @@ use crate::request::Request;
 /// How many problems of one kind are listed, worst first. The rest are summarized.
 const MAX_PER_KIND: usize = 20;
 /// Kinds that are listed first, because they cause most other problems.
-const ROOT_CAUSES: [&str; 2] = ["node_down", "quorum_lost"];
+const ROOT_CAUSES: [&str; 3] = ["node_down", "quorum_lost", "shard_unavailable"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Severity {
@@ -191,9 +192,10 @@ impl Admin {
         problems.extend(self.problems_of_backups());
         problems.extend(self.problems_of_storage_limits());
         problems.extend(self.problems_of_policies());
+        problems.extend(self.problems_of_shards());
         for node in &nodes {
             if !node.is_running {
-                problems.push(node_down(&node.name, has_quorum));
+                problems.push(node_down(node, has_quorum));
             } else if progress.has_all_data(node.member) == Some(false) {
                 problems.push(replication_lag(&node.name, progress.lag(node.member, true)));
             }
@@ -217,6 +219,10 @@ impl Admin {
             let running = nodes.iter().filter(|node| node.is_running).count();
             let next_step = match has_quorum {
                 true => "Wait for the leader election. If it does not complete, check the nodes' disks and network",
+                false if self.is_partial() && self.node.membership().has_quorum(METADATA) => {
+                    "Start the nodes that are down, or repair the network. If they are permanently lost, run recover_shard for each \
+                     unavailable shard"
+                }
                 false => {
                     "Start the nodes that are down, or repair the network. If they are permanently lost, stop this node and run: \
                      warrenmq recover"
@@ -247,14 +253,16 @@ fn rank(problem: &Value) -> [usize; 2] {
     [position(&ROOT_CAUSES, "kind"), position(&severities, "severity")]
 }
 
-fn node_down(node: &str, has_quorum: bool) -> Problem {
+fn node_down(member: &replication::ClusterNode, has_quorum: bool) -> Problem {
+    let node = &*member.name;
     let mut next_step = "Start the node, or check the network".to_owned();
     if has_quorum {
         next_step += &format!(". If it is permanently lost: rabbitmqctl forget_cluster_node {}", quoted(node));
     }
     Problem {
         kind: "node_down",
-        severity: Severity::Critical,
+        // No client depends on a standby.
+        severity: if member.is_standby { Severity::Warning } else { Severity::Critical },
         object: ("node", None, node.to_owned()),
         title: format!("Node {node} is down"),
         cause: "The node is stopped, or a network partition separates it from this node".to_owned(),

@@ -26,7 +26,7 @@ impl Admin {
             weight: 0,
         };
         let mut problems = Vec::new();
-        if self.node.is_closed_to_clients() {
+        if self.node.is_in_maintenance() {
             problems.push(problem(
                 "maintenance",
                 Severity::Warning,

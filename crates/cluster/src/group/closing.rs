@@ -72,10 +72,18 @@ impl Group {
     /// `None` if the confirmation may be out of date.
     pub(crate) fn tombstone(&self, mark: AckMark, Removal { term, index }: Removal) -> Option<Tombstone> {
         let is_valid = [term.0, index.0].iter().all(|number| (1..=super::MAX_NUMBER).contains(number));
-        let is_current = self.ack_mark() == Some(mark) && term.0 >= self.term() && index.0 >= self.configured_at();
+        let is_later = self.is_of_own_epoch(term.0) && term.0 >= self.term() && index.0 >= self.configured_at();
+        let is_current = self.ack_mark() == Some(mark) && is_later;
         let vote = if term.0 == self.term() { self.raft.raft.vote } else { raft::INVALID_ID };
         let state = HardState { term: term.0, vote, configured_at: index.0, ..HardState::default() };
         (is_valid && is_current).then_some(Tombstone { group: self.id, state })
+    }
+
+    /// The tombstone of a fenced member, which has taken no part in the new epoch. `None` while it is busy.
+    pub(crate) fn tombstone_of_fenced(&self) -> Option<Tombstone> {
+        let term = super::first_term(self.fenced_by?).0;
+        let state = HardState { term, configured_at: super::FIRST_INDEX.0, ..HardState::default() };
+        self.ack_mark().map(|_| Tombstone { group: self.id, state })
     }
 
     /// The index of the entry that created the configuration.

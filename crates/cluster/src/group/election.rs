@@ -114,7 +114,7 @@ impl Group {
     /// Whether it is safe to campaign. A sole voter wins at once, which `raft` allows only if its whole log is on disk.
     /// A campaign also searches the log for configuration changes, which fails while a snapshot replaces the log.
     fn may_campaign(&self) -> bool {
-        !(self.writes.has_snapshot() || self.is_sole_voter() && self.writes.has_entries())
+        self.fenced_by.is_none() && !(self.writes.has_snapshot() || self.is_sole_voter() && self.writes.has_entries())
     }
 
     /// When [`Group::poll`] is due.

@@ -5,7 +5,7 @@ use crate::member::{Configuration, ConfigurationChange, MemberChange, MemberId};
 use crate::placement::leader_by_number;
 
 /// A learner has caught up when it lacks no more entries than this. It then votes without holding commits up for long.
-const CAUGHT_UP: u64 = 256;
+pub(crate) const CAUGHT_UP: u64 = 256;
 
 /// Who should be in a group.
 #[derive(Clone, Debug)]

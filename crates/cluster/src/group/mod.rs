@@ -11,6 +11,7 @@ mod closing;
 mod disk;
 mod divergence;
 mod election;
+mod epoch;
 mod first_election;
 mod guard;
 mod hard_state;
@@ -47,6 +48,7 @@ pub use cache::PROPOSED_TAG;
 pub(crate) use cache::{Payload, kind, payload, raft_entry, tag};
 pub use closing::{AckMark, Removal, Tombstone, has_tombstone};
 pub(crate) use disk::Disk;
+pub use epoch::{MAX_EPOCH, epoch_of, first_term};
 pub use first_election::{AwaitedVoters, StartRisk};
 pub(crate) use guard::MAX_NUMBER;
 pub use hard_state::fuzz_records;
@@ -62,6 +64,7 @@ use divergence::Inherited;
 use first_election::FirstElection;
 use guard::Verdict;
 use lease::{Lease, Stamp};
+pub(crate) use membership::CAUGHT_UP;
 use membership::Desired;
 use replica_log::ReplicaLog;
 use writes::Writes;
@@ -175,6 +178,8 @@ pub(crate) struct Group {
     /// Where the terms began that were elected while a member was absent, oldest first.
     term_starts: Vec<TermStart>,
     catch_up: CatchUp,
+    /// The later epoch that has stopped this member. It then takes no part in Raft.
+    fenced_by: Option<u64>,
     /// The group needs a turn.
     dirty: bool,
     /// The group has emitted [`Event::Failed`], and no longer takes part in Raft.
@@ -323,7 +328,7 @@ impl Group {
 
     /// Handles a message from an authenticated peer.
     pub(crate) fn receive(&mut self, mut message: Message, now: Duration, out: &mut Output) {
-        if self.failed {
+        if self.failed || !self.is_of_own_epoch(message.term) {
             return;
         }
         let kind = message.get_msg_type();

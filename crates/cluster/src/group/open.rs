@@ -66,6 +66,19 @@ impl Group {
         start: &GroupStart,
         now: Duration,
     ) -> Result<Group, ClusterError> {
+        Self::open_in_epoch(me, config, disk, log, start, 0, now)
+    }
+
+    /// Like [`Group::open`]. A forced sole voter enters `epoch`, unless it is in that one or a later one.
+    pub(super) fn open_in_epoch(
+        me: MemberId,
+        config: &Arc<Config>,
+        disk: &Arc<Disk>,
+        log: &Log,
+        start: &GroupStart,
+        epoch: u64,
+        now: Duration,
+    ) -> Result<Group, ClusterError> {
         let group = start.group;
         let mut writes = Writes::new(group, Arc::clone(disk));
         let status = log.status(group);
@@ -98,6 +111,9 @@ impl Group {
         };
         if start.force_sole_voter {
             (hard.configuration, hard.configured_at) = (Configuration::of_voters([me]), last);
+            if hard.term < super::first_term(epoch).0 {
+                (hard.term, hard.vote) = (super::first_term(epoch).0, INVALID_ID);
+            }
         }
         let mut applied = start.applied.0;
         if applied == 0 && compacted == BEGINNING {
@@ -171,6 +187,7 @@ impl Group {
             superseded: super::superseded::Superseded::default(),
             term_starts: Vec::new(),
             catch_up: super::CatchUp::Unknown,
+            fenced_by: None,
             dirty: true,
             failed: false,
         };

@@ -67,6 +67,11 @@ impl Node {
         self.clock_outliers = outliers;
     }
 
+    /// Sets the members that serve no clients. A connection to one of them does not count towards a node's reach.
+    pub fn set_standbys(&mut self, standbys: BTreeSet<MemberId>) {
+        self.standbys = standbys;
+    }
+
     /// Whether a peer should receive leadership.
     fn may_lead(&self, peer: MemberId) -> bool {
         self.peers.is_good(peer) && !self.clock_outliers.contains(&peer)
@@ -109,6 +114,7 @@ impl Node {
             self.groups.values().map(Mutex::lock).flat_map(|group| group.configuration().members()).collect();
         members.sort_unstable();
         members.dedup();
+        members.retain(|member| !self.standbys.contains(member));
         let reached = members.iter().filter(|member| **member == self.me || self.peers.is_reachable(**member)).count();
         let reached = u8::try_from(reached).unwrap_or(u8::MAX);
         let can_replace = |peer: &MemberId| self.may_lead(*peer) && self.peers.reach(*peer) >= reached;

@@ -77,6 +77,8 @@ pub struct GroupView {
     pub compacted: Index,
     /// Its members.
     pub configuration: Configuration,
+    /// The index of the entry that created `configuration`.
+    pub configured_at: Index,
     /// On a leader, the match index of each other member.
     pub matched: Vec<(MemberId, Index)>,
     /// Writes that the log has not reported yet.
@@ -87,6 +89,15 @@ pub struct GroupView {
     pub failed: bool,
     /// What this member has done since the node started.
     pub counts: GroupCounts,
+}
+
+impl GroupView {
+    /// On a leader, the learners that have not caught up.
+    pub fn lagging_learners(&self) -> Vec<MemberId> {
+        let is_behind = |matched: Index| matched.0 == 0 || matched.0 + crate::group::CAUGHT_UP < self.committed.0;
+        let learners = self.matched.iter().filter(|(member, _)| self.configuration.learners.contains(member));
+        learners.filter(|(_, matched)| is_behind(*matched)).map(|(member, _)| *member).collect()
+    }
 }
 
 /// The Raft state of a node.
@@ -114,6 +125,8 @@ pub struct Node {
     stalled_at: Option<Duration>,
     /// See [`Node::set_clock_outliers`].
     clock_outliers: BTreeSet<MemberId>,
+    /// See [`Node::set_standbys`].
+    standbys: BTreeSet<MemberId>,
     /// The start of the current pause between two leadership balancing steps.
     balanced_at: Duration,
     /// When this node last broadcast its status.
@@ -157,6 +170,7 @@ impl Node {
             draining: false,
             stalled_at: None,
             clock_outliers: BTreeSet::new(),
+            standbys: BTreeSet::new(),
             balanced_at: now,
             status_sent_at: now,
             outreached_since: None,
@@ -189,12 +203,43 @@ impl Node {
     /// Closes a group, unless it has acknowledged entries since `mark` or knows a later term. It has no further events or writes.
     pub fn close_group(&mut self, group: GroupId, mark: AckMark, removal: Removal) -> Option<Tombstone> {
         let tombstone = self.group_mut(group)?.tombstone(mark, removal)?;
+        self.remove_group(group);
+        Some(tombstone)
+    }
+
+    /// Stops this node's member of a group if it belongs to an earlier epoch. See [`crate::epoch_of`].
+    pub fn fence(&mut self, group: GroupId, epoch: u64) {
+        self.with_group(group, |group, _| group.fence(epoch));
+    }
+
+    /// Closes a fenced group. Returns `None` while it is busy.
+    pub fn close_fenced_group(&mut self, group: GroupId) -> Option<Tombstone> {
+        let tombstone = self.group_mut(group)?.tombstone_of_fenced()?;
+        self.remove_group(group);
+        Some(tombstone)
+    }
+
+    /// Makes a fenced member the only voter of the new epoch. Only one node may do that. Returns `false` while the group is busy.
+    ///
+    /// # Errors
+    /// As [`Node::open`].
+    pub fn found_epoch(&mut self, group: GroupId, now: Duration) -> Result<bool, ClusterError> {
+        let Some(founder) = self.group_mut(group).map(|it| it.as_founder(now)).transpose()?.flatten() else {
+            return Ok(false);
+        };
+        self.drop_receiving(group);
+        self.release_offer(group);
+        self.remove_group(group);
+        self.groups.insert(group, Mutex::new(founder));
+        Ok(true)
+    }
+
+    fn remove_group(&mut self, group: GroupId) {
         self.groups.remove(&group);
         self.stop_sending(group);
         self.transfers.receiving.remove(&group);
         self.transfers.offers.remove(&group);
         self.transfers.wanted.remove(&group);
-        Some(tombstone)
     }
 
     /// This node.
@@ -218,6 +263,7 @@ impl Node {
             last: Index(group.last()),
             compacted: Index(group.compacted()),
             configuration: group.configuration().clone(),
+            configured_at: Index(group.configured_at()),
             matched: if group.is_leader() { matched.collect() } else { Vec::new() },
             unwritten: group.unwritten(),
             blocked: group.is_blocked(),

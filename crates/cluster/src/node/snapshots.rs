@@ -79,7 +79,7 @@ impl Node {
         receivers.into_iter().for_each(|to| self.abort_sending(group, to));
     }
 
-    fn release_offer(&mut self, group: GroupId) {
+    pub(super) fn release_offer(&mut self, group: GroupId) {
         if let Some(offer) = self.transfers.offers.remove(&group) {
             self.with_group(group, |group, _| group.withdraw_offer());
             self.outputs.events.push((group, Event::SnapshotReleased { snapshot: offer.snapshot }));
@@ -275,7 +275,7 @@ impl Node {
         contents: raft::eraftpb::Snapshot,
         now: Duration,
     ) {
-        let Some(member) = self.groups.get(&group) else { return };
+        let Some(member) = self.groups.get(&group).filter(|it| it.lock().is_of_own_epoch(term)) else { return };
         if !configuration.contains(self.me) || member.lock().removal_index().is_some_and(|it| snapshot.index.0 < it) {
             return self.send_refusal(group, snapshot);
         }
@@ -325,7 +325,7 @@ impl Node {
         }
     }
 
-    fn drop_receiving(&mut self, group: GroupId) {
+    pub(super) fn drop_receiving(&mut self, group: GroupId) {
         if let Some(receiving) = self.transfers.receiving.remove(&group) {
             self.outputs.events.push((group, Event::SnapshotDropped { snapshot: receiving.snapshot }));
         }

@@ -11,8 +11,14 @@ const TOLERANCE_PERCENT: u64 = 5;
 /// Returns a leader for each shard, so that the nodes carry similar loads.
 ///
 /// `loads`, `default` and `current` have one element per shard. The default leaders are preferred if they are balanced well enough, and
-/// then the current ones.
-pub fn rebalance(nodes: &[MemberId], loads: &[u64], default: &[MemberId], current: &[MemberId]) -> Vec<MemberId> {
+/// then the current ones. Only a node for which `has_replica` holds can lead a shard.
+pub fn rebalance(
+    nodes: &[MemberId],
+    loads: &[u64],
+    default: &[MemberId],
+    current: &[MemberId],
+    has_replica: impl Fn(usize, MemberId) -> bool,
+) -> Vec<MemberId> {
     let mut shards: Vec<usize> = (0..loads.len()).collect();
     shards.sort_by_key(|shard| Reverse(loads[*shard]));
     let (mut best, mut carried) = (current.to_vec(), vec![(0, 0); nodes.len()]);
@@ -22,7 +28,8 @@ pub fn rebalance(nodes: &[MemberId], loads: &[u64], default: &[MemberId], curren
             // Idle shards are spread by count, because new queues will use them.
             (if loads[shard] > 0 { load } else { 0 }, count, nodes[*node] != current[shard])
         };
-        let Some(node) = (0..nodes.len()).min_by_key(rank) else { break };
+        let replicas = (0..nodes.len()).filter(|node| has_replica(shard, nodes[*node]));
+        let Some(node) = replicas.min_by_key(rank) else { continue };
         carried[node] = (carried[node].0 + loads[shard], carried[node].1 + 1);
         best[shard] = nodes[node];
     }

@@ -122,10 +122,10 @@ fn rebalancing_separates_busy_shards_and_then_moves_nothing() {
     let nodes = members(1..=3);
     let default = shard_leaders(&assign(&Rules::default(), &nodes, &[]));
     let loads = [900, 0, 0, 1000, 0, 0, 500, 0, 0, 450, 0, 0];
-    let leaders = rebalance(&nodes, &loads, &default, &default);
+    let leaders = rebalance(&nodes, &loads, &default, &default, |_, _| true);
     assert!(leaders[0] != leaders[3] && leaders[6] == leaders[9] && ![leaders[0], leaders[3]].contains(&leaders[6]));
     assert_eq!(led_by_each(&nodes, &leaders), [4, 4, 4]);
     let similar = [1000, 0, 0, 990, 0, 0, 480, 0, 0, 500, 0, 0];
-    assert_eq!(rebalance(&nodes, &similar, &default, &leaders), leaders);
-    assert_eq!(rebalance(&nodes, &[7; 12], &default, &leaders), default);
+    assert_eq!(rebalance(&nodes, &similar, &default, &leaders, |_, _| true), leaders);
+    assert_eq!(rebalance(&nodes, &[7; 12], &default, &leaders, |_, _| true), default);
 }

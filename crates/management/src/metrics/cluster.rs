@@ -13,6 +13,16 @@ pub(super) async fn add(families: &mut Families, mut admin: Admin) {
     let unavailable = admin.unavailable_queue_count() as f64;
     families.add_whole("warrenmq_unavailable_queues".to_owned(), Kind::Gauge, help, [(Vec::new(), unavailable)]);
 
+    let counts = admin.shard_replica_counts();
+    let shards: Vec<String> = (0..counts.len()).map(|shard| shard.to_string()).collect();
+    let replicas = shards.iter().zip(&counts).map(|(shard, (count, _))| (vec![("shard", &**shard)], *count as f64));
+    let help = "Nodes that store a durable shard, without standbys";
+    families.add_whole("warrenmq_shard_replicas".to_owned(), Kind::Gauge, help, replicas);
+
+    let help = "Durable shards that are not on their target nodes yet";
+    let pending = counts.iter().filter(|(_, is_moving)| *is_moving).count() as f64;
+    families.add_whole("warrenmq_shard_moves_pending".to_owned(), Kind::Gauge, help, [(Vec::new(), pending)]);
+
     let help = "1 while this node's disk does not complete its syncs";
     let is_frozen = f64::from(u8::from(admin.local_alarms().contains(&"frozen disk")));
     families.add_whole("warrenmq_frozen_disk_alarm".to_owned(), Kind::Gauge, help, [(Vec::new(), is_frozen)]);

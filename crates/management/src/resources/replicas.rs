@@ -1,12 +1,12 @@
-//! Replicas of durable queues. Every node has one of each queue, so there is nothing to add, and nothing to take away but nodes.
+//! Replicas of durable queues. They are placed per shard, so they can be changed per node, but not per queue.
 
 use serde_json::{Value, json};
 
 use crate::call::{Answer, Call, Outcome};
 use crate::failure::Failure;
 
-const EVERYWHERE: &str =
-    "Replicas cannot be changed per queue: every cluster node has a replica of every durable queue";
+const PER_SHARD: &str =
+    "Replicas cannot be changed per queue, because they are placed per shard; use shrink or forget_cluster_node";
 
 /// The type of the queue in the path.
 async fn kind(call: &mut Call) -> Result<Value, Failure> {
@@ -80,23 +80,32 @@ pub(crate) async fn delete(call: &mut Call) -> Outcome {
     if call.admin.nodes().len() == 1 {
         return Err(Failure::unavailable("last_node"));
     }
-    Err(Failure::bad_request(EVERYWHERE))
+    Err(Failure::bad_request(PER_SHARD))
 }
 
 fn check_node(call: &Call) -> Result<(), Failure> {
     if is_member(call, call.part("node")) { Ok(()) } else { Err(Failure::not_found()) }
 }
 
-/// A node is to have replicas of many queues.
+/// Lets a node receive replicas again.
 pub(crate) async fn grow(call: &mut Call) -> Outcome {
     check_node(call)?;
+    let node = call.part("node").to_owned();
+    call.admin.grow(&node).await?;
     Ok(Answer::Done)
 }
 
-/// A node is to have none of any queue.
+/// Moves all replicas away from a node, and waits for that.
 pub(crate) async fn shrink(call: &mut Call) -> Outcome {
     check_node(call)?;
-    Err(Failure::bad_request(EVERYWHERE))
+    let node = call.part("node").to_owned();
+    call.admin.shrink(&node).await?;
+    Ok(Answer::Done)
+}
+
+/// The durable shards with their leaders and replicas.
+pub(crate) async fn shards(call: &mut Call) -> Outcome {
+    Ok(Answer::Value(call.admin.shards().into()))
 }
 
 /// Spreads the leaders over the nodes by load.

@@ -51,7 +51,7 @@ impl ReplicatedMetadata {
         let first_lost = if lost.up_to > Index(0) { Some(0) } else { lost.between.first().copied() };
         let follows_loss = |queue| first_lost.is_some_and(|first| index_of(queue) > first);
         let is_affected = |queue: QueueId| (lost.may_have(queue) || follows_loss(queue)) && !known.contains(&queue);
-        let affected = orphans(store, self.settings.durable_shards, replica_snapshot::saved_queues, &is_affected)?;
+        let affected = orphans(store, shards.table().shard_count(), replica_snapshot::saved_queues, &is_affected)?;
         let (orphans, later): (Vec<_>, Vec<_>) = affected.into_iter().partition(|queue| lost.may_have(queue.id));
         let declarations: BTreeSet<QueueId> = later.iter().map(|queue| declaration_of(queue.id)).collect();
         if orphans.is_empty() && lost.between.is_empty() && lost.up_to == Index(0) {

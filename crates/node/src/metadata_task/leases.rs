@@ -52,10 +52,14 @@ impl Holders {
         *self = Self { inherited_until: now + lease, ..Self::default() };
     }
 
-    /// A node asks for a lease.
-    pub(super) fn asked(&mut self, member: MemberId, asked_at: Duration, applied: Index) {
-        self.heard(member, applied);
+    /// A node asks for a lease. Changes wait for it only if [`Self::heard`] has recorded it.
+    pub(super) fn asked(&mut self, member: MemberId, asked_at: Duration) {
         self.questions.insert(member, asked_at);
+    }
+
+    /// Changes no longer wait for this node.
+    pub(super) fn remove(&mut self, member: MemberId) {
+        self.holders.remove(&member);
     }
 
     /// Whether somebody waits for an answer.
@@ -203,7 +207,8 @@ mod tests {
         assert_eq!(holders.deadline(Index(5), ms(1100)), Some(ms(1400)));
         assert_eq!(holders.known_to_all(Index(5), others(), ms(1400)), Index(5), "those are over");
 
-        holders.asked(member(3), ms(77), Index(5));
+        holders.heard(member(3), Index(5));
+        holders.asked(member(3), ms(77));
         assert_eq!(holders.grant(ms(1500), LEASE), [(member(3), ms(77))]);
         assert_eq!(holders.known_to_all(Index(6), others(), ms(1600)), Index(5));
         assert_eq!(holders.known_to_all(Index(6), others(), ms(1900)), Index(6));

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::{GroupView, MAX_MEMBERS};
+use cluster::{GroupView, MAX_MEMBERS, MemberId};
 use durable::METADATA;
 use metadata::{Change, ClusterOp, NodeRecord, Op, OwnerNode};
-use replication::{Dismissal, PeerState};
+use replication::{Dismissal, FeatureLevel, PeerState};
 
 use super::ReplicatedMetadata;
+use crate::placement::{DEFAULT_REPLICATION_FACTOR, NodeFlag, enable_default_factor};
 
 /// A new leader waits this long before it takes a disconnected node for dead. The leader may itself be returning from a network
 /// partition, and not have reconnected to all nodes yet.
@@ -37,7 +38,7 @@ impl ReplicatedMetadata {
         }
         let homes: BTreeMap<u64, u64> = self.state.homes.values().map(|home| (home.run, home.member)).collect();
         let is_up = |member: u64| peers.iter().any(|peer| peer.member.raw() == member && peer.is_up);
-        let could_reconnect = self.leads_since.elapsed() >= self.peers.timeouts().scale(RECONNECT_GRACE);
+        let could_reconnect = self.has_had_time_to_reconnect();
         let liveness = Arc::clone(&self.peers);
         let is_down = |node: OwnerNode| {
             let is_known = could_reconnect || is_up(node.member) || node.member == liveness.me().raw();
@@ -87,12 +88,48 @@ impl ReplicatedMetadata {
                     }
                     continue;
                 }
-                changes.extend(before.map(|(&member, _)| ClusterOp::RemoveNode { member }));
+                let before = before.map(|(member, _)| *member);
+                let is_standby = peers.iter().any(|it| it.member.raw() == member && it.wants_standby == Some(true));
+                let size = self.state.nodes.len() + changes.len() + usize::from(before.is_none());
+                if let Err(reason) = self.prepare_admission(member, is_standby, size) {
+                    if self.refused.replace(member) != Some(member) {
+                        tracing::error!(node = &*node.name, "refused to add a node: {reason}");
+                    }
+                    continue;
+                }
+                changes.extend(before.map(|member| ClusterOp::RemoveNode { member }));
                 tracing::info!(node = &*node.name, replaces = before.is_some(), "node joined the cluster");
             }
             changes.push(ClusterOp::AddNode { member, node });
         }
         changes.into_iter().for_each(|change| self.conclude(change));
+    }
+
+    /// Whether this leader can take a missing connection as evidence that a node is down.
+    pub(super) fn has_had_time_to_reconnect(&self) -> bool {
+        self.leads_since.elapsed() >= self.peers.timeouts().scale(RECONNECT_GRACE)
+    }
+
+    /// Asks for the changes of the placement that must precede a new member. The cluster then has `size` members.
+    ///
+    /// # Errors
+    /// Why the node cannot join.
+    fn prepare_admission(&mut self, member: u64, is_standby: bool, size: usize) -> Result<(), String> {
+        let Some(member) = MemberId::from_raw(member) else { return Ok(()) };
+        let (level, stored) = (FeatureLevel::PARTIAL_REPLICATION, &self.placement.stored);
+        let is_upgraded = self.peers.peer_supports(member, level);
+        if !(is_upgraded || stored.shards.is_empty() && stored.standbys.is_empty()) {
+            return Err("its release does not support this cluster's shard placement; upgrade it first".to_owned());
+        }
+        let outgrows_factor = self.state.nodes.len() <= DEFAULT_REPLICATION_FACTOR && size > DEFAULT_REPLICATION_FACTOR;
+        if outgrows_factor && is_upgraded && !self.peers.has_member_known_below(level) {
+            self.conclude_placement(enable_default_factor());
+        }
+        if is_standby {
+            self.peers.require_level(level, "a standby")?;
+            self.conclude_placement(NodeFlag::Standby.set(member, true));
+        }
+        Ok(())
     }
 
     /// Makes this leader the only member if all nodes have removed themselves at once. It then takes over their votes.
@@ -130,7 +167,11 @@ impl ReplicatedMetadata {
     }
 
     /// Each node is told who belongs to the cluster: the leader of each group makes it so.
-    pub(super) fn tell_nodes(&self) {
+    pub(super) fn tell_nodes(&mut self) {
+        // A standby must be known as one before it is a member.
+        if self.placement.is_stale {
+            self.apply_placement();
+        }
         self.shards.membership().set_nodes(&self.state.nodes);
     }
 }

@@ -33,7 +33,7 @@ impl ReplicatedMetadata {
             Progress::Applied(index) => {
                 self.compaction.heard(from, Index(index));
                 if self.leads {
-                    self.holders.heard(from, Index(index));
+                    self.note_holder(from, Index(index));
                     // A node that catches up after a partition may have missed the announcement, and its clients wait for it.
                     if Index(index) <= self.known_to_all {
                         let known = Progress::KnownToAll(self.known_to_all.0);
@@ -42,7 +42,8 @@ impl ReplicatedMetadata {
                 }
             }
             Progress::Question { asked_at_us, applied } if self.leads => {
-                self.holders.asked(from, Duration::from_micros(asked_at_us), Index(applied));
+                self.note_holder(from, Index(applied));
+                self.holders.asked(from, Duration::from_micros(asked_at_us));
             }
             Progress::Lease { asked_at_us, applied } if self.leader == Some(from) => {
                 self.lease.answered(Duration::from_micros(asked_at_us), Index(applied));
@@ -51,6 +52,14 @@ impl ReplicatedMetadata {
             Progress::KnownToAll(index) => self.answers.give(Index(index)),
             // From or for somebody who does not lead any more.
             _ => {}
+        }
+    }
+
+    /// A standby serves no clients. It gets answers to its requests for a lease, but no change waits for it.
+    fn note_holder(&mut self, member: MemberId, applied: Index) {
+        match self.peers.is_standby(member) {
+            true => self.holders.remove(member),
+            false => self.holders.heard(member, applied),
         }
     }
 
@@ -79,7 +88,8 @@ impl ReplicatedMetadata {
             }
             let others = self.state.nodes.keys().copied().filter_map(MemberId::from_raw);
             let me = self.peers.me();
-            let known = self.holders.known_to_all(applied, others.filter(|member| *member != me), now);
+            let known =
+                self.holders.known_to_all(applied, others.filter(|it| *it != me && !self.peers.is_standby(*it)), now);
             if known > self.known_to_all {
                 self.known_to_all = known;
                 self.peers.broadcast(&NodeMessage::Progress(Progress::KnownToAll(known.0)));

@@ -167,7 +167,7 @@ fn nodes_in_snapshot(snapshots: &Snapshots) -> Result<BTreeMap<u64, NodeRecord>,
 }
 
 /// Decodes the part of a snapshot that precedes the directory, and returns the rest.
-fn decode_header(contents: &[u8]) -> Option<(Replicated, &[u8])> {
+pub(super) fn decode_header(contents: &[u8]) -> Option<(Replicated, &[u8])> {
     let (count, mut rest) = contents.split_first_chunk()?;
     let mut state = Replicated::default();
     for _ in 0..u64::from_le_bytes(*count) {

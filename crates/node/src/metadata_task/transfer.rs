@@ -77,6 +77,7 @@ impl ReplicatedMetadata {
             let delete = Op::Delete { queue, if_unused: false, if_empty: false, token: None };
             shards.send_ops(shards.table().slot(shards.table().memory_location(queue)), vec![delete]);
         }
+        self.apply_placement();
         self.compaction.replaced(index);
         self.answer_from_afar(index);
         if let Err(error) = shards.store().snapshots().store(NAME, std::slice::from_ref(contents)) {

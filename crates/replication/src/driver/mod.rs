@@ -14,7 +14,7 @@ use cluster::link::Established;
 use cluster::wire::{Class, PeerMessage, encode_user};
 use inboxes::{DirectReplies, FeatureLevel, LeaderInput, MetadataInput, ReplyKey, ShardAddress, ShardInput};
 use parking_lot::Mutex;
-use topology::QueueLocation;
+use topology::{QueueLocation, ShardId};
 
 use crate::groups::{Groups, removal_response};
 use crate::membership::Membership;
@@ -114,14 +114,17 @@ impl Driver {
     }
 
     fn status(&self) -> NodeMessage {
+        // The memory and the disk of a standby must not block the cluster's publishers.
+        let is_standby = self.peers.is_standby(self.peers.me());
         NodeMessage::NodeStatus {
             run: self.peers.incarnation(),
-            alarms: self.own_alarms(),
+            alarms: if is_standby { 0 } else { self.own_alarms() },
             level: FeatureLevel::CURRENT,
             others: self.peers.known_levels(),
             histories: self.membership.restart_guard().histories(),
             has_data: self.groups.has_entries(durable::METADATA),
-            free_bytes: Some(self.free_bytes.load(Ordering::Relaxed)),
+            free_bytes: Some(if is_standby { u64::MAX } else { self.free_bytes.load(Ordering::Relaxed) }),
+            is_standby: self.membership.wants_standby(),
         }
     }
 
@@ -132,7 +135,7 @@ impl Driver {
         if !peers.add_link(*node, name, link) {
             return false;
         }
-        peers.update(member, |peer| peer.cluster = None);
+        peers.update(member, |peer| (peer.cluster, peer.wants_standby) = (None, None));
         tracing::info!(node = name, %member, "node up: this node is now linked to it");
         peers.send(member, &self.status());
         peers.send(member, &membership.introduction(name));
@@ -175,7 +178,7 @@ impl Driver {
         let (table, metadata) = (groups.table(), groups.metadata());
         let mailbox = |address, memory| match address {
             ShardAddress::Memory => Some(table.mailbox(table.slot(memory))),
-            ShardAddress::Durable(id) => (id.index() < table.shard_ids().len()).then(|| table.durable_mailbox(id)),
+            ShardAddress::Durable(id) => (id.0 < ShardId::MAX_COUNT).then(|| table.durable_mailbox(id)),
         };
         match NodeMessage::decode(&bytes).ok()? {
             NodeMessage::ToLeader { shard, session, request } => {
@@ -197,8 +200,9 @@ impl Driver {
             NodeMessage::ExchangeStateSync(message) => metadata.send(MetadataInput::ExchangeStateSync(from, message)),
             NodeMessage::Formation(state) => membership.announcement_received(node, &state).then_some(())?,
             NodeMessage::Forgotten => membership.dismissal_received(from),
-            NodeMessage::NodeStatus { run, alarms, level, others, histories, has_data, free_bytes } => {
+            NodeMessage::NodeStatus { run, alarms, level, others, histories, has_data, free_bytes, is_standby } => {
                 let previous = peers.update(from, |peer| {
+                    peer.wants_standby = Some(is_standby);
                     (peer.alarms, peer.has_data, peer.free_bytes) = (alarms, has_data, free_bytes);
                     std::mem::replace(&mut peer.incarnation, run)
                 });
@@ -215,14 +219,14 @@ impl Driver {
                 }
             }
             NodeMessage::Request { number, request: PeerRequest::Quorum(body) } => {
-                let piece = quorum_response(groups, &body);
+                let piece = quorum_response(groups, &membership.shard_map(), &body);
                 peers.send(from, &NodeMessage::Response { number, is_last: true, piece });
             }
             NodeMessage::Request { number, request: PeerRequest::Removal(body) } => {
                 let piece = removal_response(groups, from, &body);
                 peers.send(from, &NodeMessage::Response { number, is_last: true, piece });
             }
-            NodeMessage::Leader { shard, term } => table.leader_announced(shard, term, from)?,
+            NodeMessage::Shards(statuses) => statuses.into_iter().for_each(|it| groups.status_announced(from, it)),
             NodeMessage::Request { number, request } => {
                 peers.request_received(IncomingRequest { from, number, request })
             }

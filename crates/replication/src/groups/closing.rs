@@ -69,8 +69,17 @@ impl GroupHandle {
         let (&[term, index], []) = response.as_chunks() else { return None };
         let removal = Removal { term: Term(u64::from_le_bytes(term)), index: Index(u64::from_le_bytes(index)) };
         let tombstone = self.with_node(|node, _| node.close_group(self.id, mark, removal))??;
+        Some(self.closed(tombstone))
+    }
+
+    /// Stops a group that a later epoch has fenced. Returns `None` while it is busy.
+    pub fn close_fenced(&self) -> Option<ClosedGroup> {
+        Some(self.closed(self.with_node(|node, _| node.close_fenced_group(self.id))??))
+    }
+
+    fn closed(&self, tombstone: Tombstone) -> ClosedGroup {
         self.groups.leaderless.lock().remove(&self.id);
-        Some(ClosedGroup { handle: self.clone(), tombstone })
+        ClosedGroup { handle: self.clone(), tombstone }
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! The limit applies on top of the rate at which the group's log grows, so a follower catches up under any load. It does not
 //! apply while commits depend on the follower. A group is not compacted while the limit delays its reads, because its follower
-//! would then need a snapshot.
+//! would then need a snapshot. A standby gets no such protection.
 //!
 //! Reads also wait for a congested connection. Its outbox would drop an append, and the follower would reject all entries behind that one.
 
@@ -73,6 +73,11 @@ impl CatchUpLimit {
         }
     }
 
+    /// Lets the group be compacted although the limit delays its reads.
+    fn allow_compaction(&self, group: GroupId) {
+        self.times.lock().delayed_until[group.0 as usize] = Duration::ZERO;
+    }
+
     /// Whether the limit is slowing a follower of the group. Such a follower gains on its leader, so this state ends.
     pub(super) fn is_delaying(&self, group: GroupId, now: Duration) -> bool {
         now < self.times.lock().delayed_until[group.0 as usize]
@@ -92,7 +97,7 @@ impl Groups {
     /// Reads entries and passes them to the group. The delay precedes the read, because entries can be overwritten meanwhile.
     pub(super) async fn read_for_follower(self: Arc<Self>, group: GroupId, from: Index, max_bytes: u64) {
         let read_at = self.catch_up_limit.next_read_at();
-        let followers = loop {
+        let (followers, are_standbys) = loop {
             let followers = self.limited_followers(group, from);
             let is_congested = |member: &MemberId| self.peers.link(*member).is_some_and(|link| link.is_congested());
             let delay = match followers.iter().all(is_congested) {
@@ -100,7 +105,7 @@ impl Groups {
                 false => read_at.saturating_sub(self.peers.now()),
             };
             if followers.is_empty() || delay.is_zero() {
-                break followers.len() as u64;
+                break (followers.len() as u64, followers.iter().all(|it| self.peers.is_standby(*it)));
             }
             tokio::time::sleep(delay.min(RECHECK_INTERVAL)).await;
         };
@@ -113,6 +118,9 @@ impl Groups {
                 if followers > 0 {
                     let bytes = entries.iter().flatten().map(|entry| entry.payload.len() as u64).sum();
                     self.catch_up_limit.count_read(group, bytes, followers, self.peers.now());
+                    if are_standbys {
+                        self.catch_up_limit.allow_compaction(group);
+                    }
                 }
                 self.with_node(|node, _| node.fetched(group, from, entries));
             }

@@ -11,8 +11,9 @@ mod turns;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use cluster::{ClusterError, Config, GroupStart, GroupView, MemberId, Node};
+use cluster::{ClusterError, Config, Configuration, GroupStart, GroupView, MemberId, Node};
 use durable::{METADATA, Store, shard_group};
+use inboxes::ShardInput;
 use parking_lot::{Mutex, RwLock};
 use rustc_hash::FxHashMap;
 use storage::{GroupId, Latencies, LatencyCounts, Log};
@@ -29,7 +30,8 @@ use self::term_starts::StoredTermStarts;
 use crate::log_host::LogHost;
 use crate::metadata_handle::MetadataHandle;
 use crate::peers::Peers;
-use crate::table::ShardTable;
+use crate::table::{Announcement, ShardTable};
+use crate::wire::ShardStatus;
 
 /// The largest message body that a cluster accepts from a client. It equals the default limit of a single node.
 pub const MAX_MESSAGE_BYTES: u64 = 128 << 20;
@@ -42,6 +44,9 @@ const MAX_ENTRY_BYTES: usize = cluster::wire::MAX_MESSAGE_BYTES - (8 << 20);
 const REPLAY_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The Raft tick of a node without links. It only retries writes that the log has refused.
 const SINGLE_NODE_TICK: Duration = Duration::from_millis(250);
+
+/// An announced leader counts as known for this many election timeouts. A leader repeats its announcement twice per timeout.
+const ANNOUNCEMENT_TTL: u32 = 3;
 
 /// The Raft groups of this node.
 pub struct Groups {
@@ -59,6 +64,8 @@ pub struct Groups {
     node: RwLock<Option<Node>>,
     /// Notified when the next tick may be due earlier than the timer expects.
     deadline_changed: Notify,
+    /// Notified when this node begins to lead a group, or a configuration changes.
+    status_changed: Notify,
     catch_up_limit: CatchUpLimit,
     tombstone_writes: TombstoneWrites,
     term_starts: Arc<StoredTermStarts>,
@@ -75,13 +82,14 @@ impl Groups {
             this: Weak::clone(this),
             runtime: Handle::current(),
             metadata: Arc::new(MetadataHandle::new(peers.started())),
-            catch_up_limit: CatchUpLimit::new(table.shard_ids().len() + 1),
+            catch_up_limit: CatchUpLimit::new(ShardId::MAX_COUNT as usize + 1),
             peers,
             table: Arc::new(table),
             log: store.log().clone(),
             log_host: Arc::new(LogHost::new(store.log().clone())),
             node: RwLock::default(),
             deadline_changed: Notify::new(),
+            status_changed: Notify::new(),
             term_starts: Arc::new(StoredTermStarts::new(store.snapshots().clone())),
             tombstone_writes: TombstoneWrites::default(),
             leaderless: Mutex::default(),
@@ -149,10 +157,56 @@ impl Groups {
         self.view(shard_group(shard))
     }
 
-    /// The last known leader of a shard, whether or not this node has a replica.
+    /// The leader of a shard, whether or not this node has a replica.
     pub fn leader(&self, shard: ShardId) -> Option<MemberId> {
-        let followed = self.status(shard).and_then(|view| Some((view.term, view.leader?)));
-        followed.max(self.table.announced_leader(shard)).map(|(_, leader)| leader)
+        let (view, announced) = self.latest_state(shard);
+        let ttl = self.peers.election_timeout() * ANNOUNCEMENT_TTL;
+        match view {
+            Some(view) if view.configuration.contains(self.peers.me()) => view.leader,
+            view => {
+                let announced = announced.filter(|it| self.peers.now() < it.received_at + ttl);
+                announced.map(|it| it.leader).or_else(|| view?.leader)
+            }
+        }
+    }
+
+    /// The newest configuration of a shard that this node knows, from its replica or from an announcement.
+    pub fn configuration(&self, shard: ShardId) -> Option<Configuration> {
+        let (view, announced) = self.latest_state(shard);
+        let own = view.map(|view| view.configuration).filter(|configuration| !configuration.is_empty());
+        own.or_else(|| Some(announced?.status.configuration.clone()))
+    }
+
+    /// Whether this node's replica of a shard has received the group's state, and is not known to have been removed from the group.
+    pub fn has_current_replica(&self, shard: ShardId) -> bool {
+        self.latest_state(shard).0.is_some_and(|view| view.configuration.contains(self.peers.me()))
+    }
+
+    /// The state of the local replica, unless the latest announcement shows that the replica has left the group; and that announcement.
+    fn latest_state(&self, shard: ShardId) -> (Option<GroupView>, Option<Arc<Announcement>>) {
+        let announced = self.table.announcement(shard);
+        let has_left = |view: &GroupView, status: &ShardStatus| {
+            let (own, latest) = (cluster::epoch_of(view.term), cluster::epoch_of(status.term));
+            let is_removed =
+                view.configured_at < status.configured_at && !status.configuration.contains(self.peers.me());
+            own < latest || own == latest && is_removed
+        };
+        let view = self.status(shard).filter(|view| announced.as_ref().is_none_or(|it| !has_left(view, &it.status)));
+        (view, announced)
+    }
+
+    /// Records the status that a shard's leader has announced. The leader passes its own status, too.
+    pub fn status_announced(&self, leader: MemberId, status: ShardStatus) {
+        let (shard, term) = (status.shard, status.term);
+        let is_current = self.table.record_announcement(Announcement { leader, received_at: self.peers.now(), status });
+        if is_current && leader != self.peers.me() && shard.0 < self.table.shard_count() {
+            self.table.durable_mailbox(shard).send(ShardInput::LeaderAnnounced { term, leader });
+        }
+    }
+
+    /// Waits until this node has begun to lead a group, or a configuration has changed. Only one task may wait.
+    pub async fn status_changed(&self) {
+        self.status_changed.notified().await;
     }
 
     /// Whether this node leads a group under a valid lease, so that no other leader can be active.

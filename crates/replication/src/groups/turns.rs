@@ -72,6 +72,9 @@ impl Groups {
         }
         for (group, event) in events {
             self.time_election(group, &event);
+            if matches!(event, cluster::Event::Leading { .. } | cluster::Event::Members(_)) {
+                self.status_changed.notify_one();
+            }
             match group_shard(group) {
                 None => self.metadata.send(MetadataInput::Group(event)),
                 Some(shard) => {

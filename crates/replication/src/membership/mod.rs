@@ -19,7 +19,7 @@ use cluster::placement::Rules;
 use cluster::{ClusterError, GroupStart, MemberId};
 use metadata::NodeRecord;
 use parking_lot::{Mutex, RwLock};
-use storage::{Snapshots, StorageError};
+use storage::{GroupId, Snapshots, StorageError};
 use tokio::sync::{Notify, watch};
 
 pub use self::placement::ClusterNode;
@@ -61,6 +61,11 @@ pub struct Membership {
     lost: RwLock<BTreeSet<MemberId>>,
     /// Computed from the members, `rules` and `lost`. Locked before the Raft groups.
     shard_map: Mutex<Arc<ShardMap>>,
+    /// The epochs of the recovered groups, from the applied metadata. They only grow, so they apply before that is current. Locked
+    /// before the Raft groups.
+    epochs: Mutex<BTreeMap<GroupId, u64>>,
+    /// Changes with `shard_map` and `epochs`.
+    placement_changes: watch::Sender<()>,
     /// Notified when [`Self::neighbours`] may have changed.
     members_changed: Notify,
     /// It is never reset.
@@ -88,6 +93,8 @@ impl Membership {
             rules: RwLock::default(),
             lost: RwLock::default(),
             shard_map: Mutex::default(),
+            epochs: Mutex::default(),
+            placement_changes: watch::Sender::default(),
             members_changed: Notify::new(),
             dismissal: watch::Sender::default(),
             former_cluster: watch::Sender::default(),
@@ -120,7 +127,14 @@ impl Membership {
             start.bootstrap = Some(members.clone());
             start.force_sole_voter = self.formation.is_recovering();
         }
-        self.restart_guard.open_groups(&starts)
+        self.restart_guard.open_groups(&starts)?;
+        self.fence_groups();
+        Ok(())
+    }
+
+    /// Whether this node is configured as a standby. `warrenmq recover` promotes a standby, whatever its configuration says.
+    pub fn wants_standby(&self) -> bool {
+        self.peers.settings().is_standby && self.formation.former_ids().is_empty()
     }
 
     /// Takes the members from the applied metadata.
@@ -213,11 +227,8 @@ impl Membership {
 
     /// Notifies a node of its removal from the cluster, unless a group still needs it.
     pub fn dismiss(&self, member: MemberId) {
-        let is_needed = self
-            .groups
-            .ids()
-            .filter_map(|group| self.groups.view(group))
-            .any(|view| view.configuration.contains(member) || view.configuration.is_empty());
+        let is_needed =
+            self.groups.ids().map(|group| self.configuration(group)).any(|it| it.contains(member) || it.is_empty());
         // A removed member may have been recovered as another cluster.
         if !is_needed && self.is_in_same_cluster(member) != Some(false) {
             self.peers.send(member, &NodeMessage::Forgotten);

@@ -1,14 +1,16 @@
 //! Applies the placement rules: which members vote in each group, which one leads it, and where new queues go.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::placement::{Assignment, Rules};
-use cluster::{ClusterError, GroupStart, GroupView, MemberId};
-use durable::{METADATA, shard_group};
+use cluster::{ClusterError, Configuration, GroupStart, MemberId};
+use durable::{METADATA, group_shard, shard_group};
+use inboxes::ShardInput;
 use metadata::NodeRecord;
 use storage::{GroupId, Index};
+use tokio::sync::watch;
 use topology::{LeaderLocator, ShardId};
 
 use super::{Membership, ShardMap};
@@ -24,9 +26,11 @@ pub struct ClusterNode {
     pub is_running: bool,
     /// It is stopping or in maintenance mode, and transfers its leaderships.
     pub is_draining: bool,
+    /// It stores all data, but never votes, leads or serves clients.
+    pub is_standby: bool,
     /// The number of durable shards that it leads.
     pub leads: usize,
-    /// It has its assigned role, voter or learner, in every Raft group. This says nothing about its replication progress.
+    /// It has its assigned role, voter or learner, in each of its Raft groups. This says nothing about its replication progress.
     pub has_assigned_roles: bool,
 }
 
@@ -48,21 +52,101 @@ impl Membership {
         Arc::clone(&self.shard_map.lock())
     }
 
-    /// Opens a shard's group on its tombstone. The leader then adds this node as a learner, and sends it a snapshot.
+    /// Reports each later change of the placement or of an epoch.
+    pub fn watch_placement(&self) -> watch::Receiver<()> {
+        self.placement_changes.subscribe()
+    }
+
+    /// Takes the standbys and the epochs from the applied metadata. Unlike the other rules, they apply before it is current: a replica
+    /// of an earlier epoch must have stopped when this node gets its metadata lease.
+    pub fn set_standbys_and_epochs(&self, standbys: &BTreeSet<MemberId>, epochs: BTreeMap<GroupId, u64>) {
+        self.peers.set_standbys(standbys);
+        let mut known = self.epochs.lock();
+        let raised: Vec<_> =
+            epochs.into_iter().filter(|(group, epoch)| *epoch > *known.get(group).unwrap_or(&0)).collect();
+        known.extend(raised.iter().copied());
+        drop(known);
+        if raised.is_empty() {
+            return;
+        }
+        self.fence_groups();
+        for (shard, epoch) in raised.into_iter().filter_map(|(group, epoch)| Some((group_shard(group)?, epoch))) {
+            self.groups.table().durable_mailbox(shard).send(ShardInput::Recovered(cluster::first_term(epoch)));
+        }
+        self.placement_changes.send_replace(());
+    }
+
+    /// The number of forced recoveries of a shard.
+    pub fn epoch(&self, shard: ShardId) -> u64 {
+        self.epochs.lock().get(&shard_group(shard)).copied().unwrap_or(0)
+    }
+
+    pub(super) fn fence_groups(&self) {
+        let epochs = self.epochs.lock();
+        self.groups.with_node(|node, _| epochs.iter().for_each(|(group, epoch)| node.fence(*group, *epoch)));
+    }
+
+    /// Opens a shard's group. It keeps a stored state or tombstone. Otherwise it begins with the `founders` as voters. Without founders,
+    /// the leader adds this node as a learner and sends it a snapshot.
     ///
     /// # Errors
-    /// The tombstone is missing or corrupt.
-    pub fn reopen_group(&self, shard: ShardId) -> Result<(), ClusterError> {
+    /// The stored state is corrupt.
+    pub fn open_group(&self, shard: ShardId, founders: &[MemberId]) -> Result<(), ClusterError> {
         let start = GroupStart {
             group: shard_group(shard),
             applied: Index(0),
-            bootstrap: None,
+            bootstrap: Some(Configuration::of_voters(founders.iter().copied())),
             accept_damage: false,
-            force_sole_voter: false,
+            force_sole_voter: self.formation.is_recovering(),
         };
-        self.groups.with_node(|node, now| node.open_group(&start, now)).transpose()?;
+        let epochs = self.epochs.lock();
+        let open = |node: &mut cluster::Node, now| {
+            node.open_group(&start, now)
+                .map(|()| node.fence(start.group, epochs.get(&start.group).copied().unwrap_or(0)))
+        };
+        self.groups.with_node(open).transpose()?;
+        drop(epochs);
+        self.groups.reschedule_tick();
         self.update_placement();
         Ok(())
+    }
+
+    /// Makes this node's fenced replica the only voter of a shard's new epoch. Returns `false` while the replica is busy.
+    ///
+    /// # Errors
+    /// The stored state is corrupt.
+    pub fn found_epoch(&self, shard: ShardId) -> Result<bool, ClusterError> {
+        let is_founded = self.groups.with_node(|node, now| node.found_epoch(shard_group(shard), now)).transpose()?;
+        // A later recovery may have been applied meanwhile.
+        self.fence_groups();
+        self.groups.reschedule_tick();
+        self.update_placement();
+        Ok(is_founded == Some(true))
+    }
+
+    /// The members of a group, as far as this node knows them. Without a replica or an announcement, they are the assigned ones. The
+    /// result is empty if nothing is known.
+    pub fn configuration(&self, group: GroupId) -> Configuration {
+        let Some(shard) = group_shard(group) else {
+            return self.groups.view(group).map(|view| view.configuration).unwrap_or_default();
+        };
+        self.groups.configuration(shard).unwrap_or_else(|| self.shard_map().assigned_voters(shard))
+    }
+
+    /// Whether this node is connected to the leader of a group, or to a majority of its voters.
+    pub fn has_quorum(&self, group: GroupId) -> bool {
+        let connected = self.peers.connected();
+        let is_reachable = |member| member == self.peers.me() || connected.contains(&member);
+        let leader = group_shard(group).map_or_else(|| self.groups.view(group)?.leader, |it| self.groups.leader(it));
+        leader.is_some_and(is_reachable)
+            || match self.configuration(group) {
+                // Any replica of the metadata can be the only voter of a group that this node has not received.
+                unknown if unknown.is_empty() => self
+                    .groups
+                    .view(METADATA)
+                    .is_some_and(|it| it.configuration.members().into_iter().all(is_reachable)),
+                configuration => configuration.quorum(is_reachable),
+            }
     }
 
     /// The preferred leader of each durable shard; empty until the placement is known.
@@ -70,13 +154,22 @@ impl Membership {
         self.shard_map().assignments.iter().skip(1).map(|assignment| assignment.leader).collect()
     }
 
-    /// Chooses the durable shard for a new queue.
-    pub fn shard_for_new_queue(&self, locator: LeaderLocator) -> ShardId {
-        let table = self.groups.table();
-        let leads = |shard: &ShardId| self.groups.status(*shard).is_some_and(|view| view.leading);
-        table.assign_queue(self.peers.now(), || match locator {
-            LeaderLocator::ClientLocal => table.next_led_shard(leads),
-            LeaderLocator::Balanced => table.least_loaded_shard(&self.preferred_leaders()),
+    /// Chooses the durable shard for a new queue. The default locator is `balanced` if some nodes lack replicas, because one
+    /// definitions import would otherwise fill only the shards of one node.
+    pub fn shard_for_new_queue(&self, locator: Option<LeaderLocator>) -> ShardId {
+        let (table, map) = (self.groups.table(), self.shard_map());
+        let default = if map.is_partial() { LeaderLocator::Balanced } else { LeaderLocator::ClientLocal };
+        let select = |wanted: &dyn Fn(ShardId) -> bool| {
+            Some(table.shard_ids().filter(|shard| wanted(*shard)).collect::<Vec<_>>()).filter(|it| !it.is_empty())
+        };
+        let available = || {
+            let is_available = |shard| map.founders(shard).is_empty() && self.has_quorum(shard_group(shard));
+            select(&is_available).unwrap_or_else(|| table.shard_ids().collect())
+        };
+        let leads = |shard| self.groups.status(shard).is_some_and(|view| view.leading);
+        table.assign_queue(self.peers.now(), || match locator.unwrap_or(default) {
+            LeaderLocator::ClientLocal => table.next_in_turn(&select(&leads).unwrap_or_else(available)),
+            LeaderLocator::Balanced => table.least_loaded_shard(&available(), &self.preferred_leaders()),
         })
     }
 
@@ -85,19 +178,22 @@ impl Membership {
         let mut map = self.shard_map.lock();
         let members = self.peers.members();
         let Some(rules) = self.rules.read().clone().filter(|_| !self.formation.is_recovering()) else { return };
-        let assignments = rules.assign(self.groups.table().shard_ids().len() as u32, &members, &self.lost.read());
+        let assignments = rules.assign(rules.shard_count, &members, &self.lost.read());
+        *map = Arc::new(ShardMap { assignments, members, rules });
         // A node cannot start without the metadata, and a removed member may have the only copy of a shard.
-        let needed = self.removed_members().into_iter().filter(|&member| self.may_vote_in_shard(member));
-        let metadata_replicas: Vec<MemberId> = members.iter().copied().chain(needed).collect();
-        *map = Arc::new(ShardMap { assignments, members, is_partial: rules.is_partial });
+        let needed = self.removed_members().into_iter().filter(|&member| self.may_vote_in_shard(&map, member));
+        let metadata_replicas: Vec<MemberId> = map.members.iter().copied().chain(needed).collect();
         self.groups.with_node(|node, _| {
+            node.set_standbys(map.rules.standbys.clone());
             for (group, Assignment { voters, leader }) in self.groups.ids().zip(&map.assignments) {
-                let replicas =
-                    if group == METADATA { &metadata_replicas } else { map.replicas(group).unwrap_or_default() };
-                node.set_members(group, voters.clone(), replicas.to_vec());
-                node.set_preferred_leader(group, *leader);
+                let replicas = if group == METADATA { Some(metadata_replicas.clone()) } else { map.replicas(group) };
+                if let Some(replicas) = replicas {
+                    node.set_members(group, voters.clone(), replicas);
+                    node.set_preferred_leader(group, *leader);
+                }
             }
         });
+        self.placement_changes.send_replace(());
     }
 
     /// The removed members that are still replicas of the metadata.
@@ -109,11 +205,10 @@ impl Membership {
     }
 
     /// Whether a shard has this voter, or has voters that this node does not know yet.
-    fn may_vote_in_shard(&self, member: MemberId) -> bool {
-        let views = self.groups.table().shard_ids().filter_map(|shard| self.groups.status(shard));
-        views
-            .map(|view| view.configuration)
-            .any(|it| it.is_empty() || it.voters.contains(&member) || it.outgoing.contains(&member))
+    fn may_vote_in_shard(&self, map: &ShardMap, member: MemberId) -> bool {
+        let of_shard = |shard| self.groups.configuration(shard).unwrap_or_else(|| map.assigned_voters(shard));
+        let mut configurations = self.groups.table().shard_ids().map(of_shard);
+        configurations.any(|it| it.is_empty() || it.voters.contains(&member) || it.outgoing.contains(&member))
     }
 
     /// Takes removed members out of the metadata group once no shard needs them. It is called periodically.
@@ -138,7 +233,7 @@ impl Membership {
     /// Moves the votes of members that have been down for too long to other nodes, and returns them after a reconnect.
     pub(crate) fn update_lost_voters(&self) {
         let timeout = Duration::from_millis(self.peers.settings().lost_after_ms);
-        let is_lost = |member: &MemberId| *member != self.peers.me() && self.peers.downtime(*member) > timeout;
+        let is_lost = |member: &MemberId| self.peers.downtime(*member) > timeout;
         let lost: BTreeSet<MemberId> = self.peers.members().into_iter().filter(is_lost).collect();
         if *self.lost.read() != lost {
             *self.lost.write() = lost;
@@ -146,29 +241,31 @@ impl Membership {
         }
     }
 
+    /// The members that have been down for longer than `cluster.lost_after`.
+    pub fn lost_members(&self) -> BTreeSet<MemberId> {
+        self.lost.read().clone()
+    }
+
     /// The members, sorted by name.
     pub fn nodes(&self) -> Vec<ClusterNode> {
         let map = self.shard_map();
-        let with_voters = |group: GroupId| {
-            let view = self.groups.view(group)?;
+        let with_roles = |group: GroupId| {
             // Until this node knows the placement, any non-voting replica may still be waiting for its vote.
             let voters =
                 map.assignments.get(group.0 as usize).map_or_else(|| self.peers.members(), |it| it.voters.clone());
-            Some((group, view, voters))
+            (self.configuration(group), voters, map.replicas(group))
         };
-        let groups: Vec<(GroupId, GroupView, Vec<MemberId>)> = self.groups.ids().filter_map(with_voters).collect();
+        let groups: Vec<_> = self.groups.ids().map(with_roles).collect();
+        let leaders: Vec<_> = self.groups.table().shard_ids().filter_map(|shard| self.groups.leader(shard)).collect();
         let up = self.peers.connected();
         let nodes = self.peers.member_records().clone();
-        let has_role = |group: GroupId, view: &GroupView, voters: &[MemberId], member: MemberId| {
-            let GroupView { configuration, .. } = view;
+        let has_role = |configuration: &Configuration, voters: &[MemberId], replicas: Option<&[MemberId]>, member| {
             // A joint configuration still depends on the outgoing voters.
-            if configuration.is_joint() {
-                return false;
-            }
-            if voters.contains(&member) {
-                configuration.voters.contains(&member)
-            } else {
-                configuration.learners.contains(&member) || map.is_partial && group != METADATA
+            match replicas {
+                Some(replicas) if !replicas.contains(&member) => true,
+                _ if configuration.is_joint() => false,
+                _ if voters.contains(&member) => configuration.voters.contains(&member),
+                _ => configuration.learners.contains(&member),
             }
         };
         let node = |(&raw, node): (&u64, &NodeRecord)| {
@@ -179,8 +276,11 @@ impl Membership {
                 name: node.name.to_string(),
                 is_running,
                 is_draining: self.groups.is_draining(member),
-                leads: groups.iter().skip(1).filter(|(_, view, _)| is_running && view.leader == Some(member)).count(),
-                has_assigned_roles: groups.iter().all(|(group, view, voters)| has_role(*group, view, voters, member)),
+                is_standby: self.peers.is_standby(member),
+                leads: leaders.iter().filter(|leader| is_running && **leader == member).count(),
+                has_assigned_roles: (groups.iter()).all(|(configuration, voters, replicas)| {
+                    has_role(configuration, voters, replicas.as_deref(), member)
+                }),
             })
         };
         let mut nodes: Vec<ClusterNode> = nodes.iter().filter_map(node).collect();

@@ -6,7 +6,9 @@
 //! | Message | Contents, little-endian |
 //! |---|---|
 //! | Request | The byte 3, the member ID (u64) |
-//! | Response | The byte 3, 1 if the member belongs to the cluster (u8), the groups (u32 each) that the responder leads without it |
+//! | Response | The byte 3, 1 if the member belongs to the cluster (u8), the groups (u32 each) that do not need it, and 2^31 plus the number of shards (u32) |
+//!
+//! A group does not need the member if the responder leads it with a majority without the member, or if the member has no replica of it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,6 +23,7 @@ use tokio::io::AsyncReadExt as _;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::ShardMap;
 use super::invitation::{Caller, asked_to_join};
 use super::run_histories::RunHistories;
 use super::stored_formation::{Contacts, StoredFormation, store_joined};
@@ -32,6 +35,9 @@ use crate::wire::{MAX_NODES, NodeMessage, PeerRequest, QUORUM_TAG, RunHistory};
 
 /// The pause between two rounds of requests.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Marks the number of shards in a response. Earlier releases take it for an unknown group, and ignore it.
+const SHARD_COUNT_FLAG: u32 = 1 << 31;
 
 /// Why a node must keep its corrupt data.
 #[derive(Debug, thiserror::Error)]
@@ -110,7 +116,7 @@ impl QuorumCheck {
         RunHistories::load(MemberId::of(node).raw(), snapshots.clone()).knows_peers()
     }
 
-    /// Repeats the check until the metadata and all `durable_shards` pass it. Without a `limit`, it waits indefinitely.
+    /// Repeats the check until the metadata and all shards, at least `durable_shards`, pass it. Without a `limit`, it waits indefinitely.
     ///
     /// # Errors
     /// The result of the last round.
@@ -170,7 +176,8 @@ impl QuorumCheck {
         if self.histories.has_restored_peer() {
             return Err(QuorumError::RestoredPeer);
         }
-        if !(0..=durable_shards).all(|group| groups.contains(&group)) {
+        let reported = groups.last().and_then(|last| last.checked_sub(SHARD_COUNT_FLAG)).unwrap_or(0);
+        if !(0..=durable_shards.max(reported)).all(|group| groups.contains(&group)) {
             return Err(QuorumError::NoQuorum);
         }
         Ok(HealthyCluster { id, contacts: self.addresses.clone().into_iter().collect() })
@@ -223,7 +230,7 @@ async fn request(credentials: Credentials, local: Local, address: String, member
 }
 
 /// Responds to the body of a request.
-pub(crate) fn quorum_response(groups: &Groups, request: &[u8]) -> Bytes {
+pub(crate) fn quorum_response(groups: &Groups, map: &ShardMap, request: &[u8]) -> Bytes {
     let peers = groups.peers();
     let member = request.first_chunk().and_then(|id| MemberId::from_raw(u64::from_le_bytes(*id)));
     let Some(member) = member.filter(|member| peers.members().contains(member)) else {
@@ -234,6 +241,12 @@ pub(crate) fn quorum_response(groups: &Groups, request: &[u8]) -> Bytes {
     let has_quorum = |group: &GroupId| {
         groups.has_lease(*group) && groups.view(*group).is_some_and(|view| view.configuration.quorum(is_available))
     };
-    let healthy = groups.ids().filter(has_quorum);
-    [QUORUM_TAG, 1].into_iter().chain(healthy.flat_map(|group| group.0.to_le_bytes())).collect()
+    // A node with outdated metadata could name a shard that has moved to the member since.
+    let is_elsewhere = |group: GroupId| {
+        let shard = durable::group_shard(group).filter(|_| groups.has_lease(durable::METADATA));
+        shard.is_some_and(|shard| map.has_replica(shard, member) == Some(false))
+    };
+    let healthy = groups.ids().filter(|group| has_quorum(group) || is_elsewhere(*group)).map(|group| group.0);
+    let count = SHARD_COUNT_FLAG + groups.table().shard_count();
+    [QUORUM_TAG, 1].into_iter().chain(healthy.chain([count]).flat_map(u32::to_le_bytes)).collect()
 }

@@ -1,7 +1,7 @@
 //! The desired placement of the replicas.
 
-use cluster::MemberId;
-use cluster::placement::Assignment;
+use cluster::placement::{Assignment, Rules, ShardRecord};
+use cluster::{Configuration, MemberId};
 use durable::{METADATA, shard_group};
 use storage::GroupId;
 use topology::ShardId;
@@ -13,18 +13,53 @@ pub struct ShardMap {
     pub(super) assignments: Vec<Assignment>,
     /// All members of the cluster.
     pub(super) members: Vec<MemberId>,
-    /// Only the voters of a shard have a replica of it.
-    pub(super) is_partial: bool,
+    pub(super) rules: Rules,
 }
 
 impl ShardMap {
-    /// Whether a node should have a replica of a shard. `None` until the placement is known.
-    pub fn has_replica(&self, shard: ShardId, member: MemberId) -> Option<bool> {
-        Some(self.replicas(shard_group(shard))?.contains(&member))
+    /// Whether some members do not store every shard.
+    pub fn is_partial(&self) -> bool {
+        self.rules.shards.keys().any(|group| self.rules.partial_record(*group, &self.members).is_some())
     }
 
-    pub(super) fn replicas(&self, group: GroupId) -> Option<&[MemberId]> {
-        let voters = &self.assignments.get(group.0 as usize)?.voters;
-        Some(if self.is_partial && group != METADATA { voters } else { &self.members })
+    /// The rules from which the map was computed.
+    pub fn rules(&self) -> &Rules {
+        &self.rules
+    }
+
+    /// The record of a shard that only some members store.
+    pub fn partial_record(&self, shard: ShardId) -> Option<&ShardRecord> {
+        self.rules.partial_record(shard_group(shard), &self.members)
+    }
+
+    /// The voters that the record of a shard implies. The result is empty if every member stores the shard.
+    pub(super) fn assigned_voters(&self, shard: ShardId) -> Configuration {
+        let assignment = self.partial_record(shard).and(self.assignments.get(shard_group(shard).0 as usize));
+        Configuration::of_voters(assignment.into_iter().flat_map(|it| it.voters.iter().copied()))
+    }
+
+    /// The nodes that must start a new shard, or a new epoch of a shard.
+    pub fn founders(&self, shard: ShardId) -> &[MemberId] {
+        self.rules.shards.get(&shard_group(shard)).map_or(&[], |record| &record.founders)
+    }
+
+    /// Whether a node should store a shard. A node keeps its replica until the metadata has recorded the end of its move. `None` until
+    /// the placement is known.
+    pub fn has_replica(&self, shard: ShardId, member: MemberId) -> Option<bool> {
+        let is_leaving = self.partial_record(shard).is_some_and(|record| record.replicas.contains(&member));
+        Some(self.replicas(shard_group(shard))?.contains(&member) || is_leaving)
+    }
+
+    /// The desired members of a group. `None` while they are unknown. That includes the time from the arrival of more nodes than the
+    /// replication factor until the first plan, so that those nodes do not begin to copy every shard.
+    pub fn replicas(&self, group: GroupId) -> Option<Vec<MemberId>> {
+        self.assignments.get(group.0 as usize)?;
+        let Self { members, rules, .. } = self;
+        let Some(record) = rules.partial_record(group, members) else {
+            let awaits_plan = rules.factor.is_some_and(|factor| rules.without_standbys(members).len() > factor);
+            return (group == METADATA || !awaits_plan).then(|| members.clone());
+        };
+        let standbys = members.iter().filter(|node| rules.standbys.contains(node) && !record.next.contains(node));
+        Some(record.next.iter().chain(standbys).copied().collect())
     }
 }

@@ -5,7 +5,7 @@ mod pause_detector;
 mod requests;
 mod stored_levels;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
@@ -53,6 +53,8 @@ pub struct PeerState {
     pub cluster: Option<Id>,
     /// It has received metadata from that cluster, according to its last status message. Older releases do not report that.
     pub has_data: bool,
+    /// It is configured as a standby, according to that message. `None` before the first one.
+    pub wants_standby: Option<bool>,
     /// The incarnation in its last status message; 0 before the first one.
     pub(crate) incarnation: u64,
     /// The resource alarms in that message.
@@ -82,6 +84,8 @@ pub struct Peers {
     states: RwLock<Vec<PeerState>>,
     /// The members by raw ID, from the applied metadata. Empty until that is known. Locked before `levels`.
     members: RwLock<BTreeMap<u64, NodeRecord>>,
+    /// The members that the applied metadata lists as standbys.
+    standbys: RwLock<BTreeSet<MemberId>>,
     /// The feature levels of the other nodes.
     levels: Arc<StoredLevels>,
     /// The lowest feature level among the members and the connected nodes.
@@ -121,6 +125,7 @@ impl Peers {
             links: RwLock::default(),
             states: RwLock::default(),
             members: RwLock::default(),
+            standbys: RwLock::default(),
             levels: Arc::new(StoredLevels::load(snapshots)),
             common_level: AtomicU8::new(0),
             requests: Requests::new(admin_requests),
@@ -212,6 +217,25 @@ impl Peers {
     /// All members, including this node.
     pub fn members(&self) -> Vec<MemberId> {
         self.members.read().keys().copied().filter_map(MemberId::from_raw).collect()
+    }
+
+    /// The name of a member.
+    pub fn member_name(&self, member: MemberId) -> Option<String> {
+        self.members.read().get(&member.raw()).map(|node| node.name.to_string())
+    }
+
+    /// Whether the cluster treats a member as a standby.
+    pub fn is_standby(&self, member: MemberId) -> bool {
+        self.standbys.read().contains(&member)
+    }
+
+    pub(crate) fn set_standbys(&self, standbys: &BTreeSet<MemberId>) {
+        self.standbys.write().clone_from(standbys);
+    }
+
+    /// The connected nodes that can have clients.
+    pub fn connected_without_standbys(&self) -> Vec<MemberId> {
+        self.connected().into_iter().filter(|member| !self.is_standby(*member)).collect()
     }
 
     pub(crate) fn member_records(&self) -> RwLockReadGuard<'_, BTreeMap<u64, NodeRecord>> {
@@ -338,6 +362,7 @@ impl Peers {
                 is_up: false,
                 cluster: None,
                 has_data: false,
+                wants_standby: None,
                 incarnation: 0,
                 alarms: 0,
                 free_bytes: None,
@@ -349,8 +374,9 @@ impl Peers {
     }
 
     /// For how long a node has had no link.
-    pub(crate) fn downtime(&self, member: MemberId) -> Duration {
+    pub fn downtime(&self, member: MemberId) -> Duration {
         match self.states.read().iter().find(|peer| peer.member == member) {
+            _ if member == self.me => Duration::ZERO,
             Some(peer) if peer.is_up => Duration::ZERO,
             Some(peer) => self.now().saturating_sub(peer.disconnected_at),
             None => self.now(),

@@ -98,10 +98,10 @@ impl Peers {
         (number, response)
     }
 
-    /// Sends a request to all connected nodes concurrently. Returns the responses that arrive within `timeout`.
+    /// Sends a request to all connected nodes except the standbys, concurrently. Returns the responses that arrive within `timeout`.
     pub async fn request_all(self: &Arc<Self>, request: PeerRequest, timeout: Duration) -> Vec<Vec<u8>> {
         let mut tasks = tokio::task::JoinSet::new();
-        for member in self.connected() {
+        for member in self.connected_without_standbys() {
             let (peers, request) = (Arc::clone(self), request.clone());
             tasks.spawn(
                 async move { tokio::time::timeout(timeout, peers.request(member, request)).await.ok().flatten() },

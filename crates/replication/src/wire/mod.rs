@@ -10,6 +10,7 @@ mod ops;
 #[cfg(test)]
 mod round_trip;
 mod run_history;
+mod shard_status;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]
@@ -18,13 +19,14 @@ mod version_1;
 use bytes::Bytes;
 use inboxes::{Event, ExchangeStateSync, FeatureLevel, Progress, Request, ShardAddress};
 use queue::{Batch, ConsumerSpec, Holding, Message, Op, QueueId};
-use storage::{GroupId, Term};
 use topology::{ExchangeState, ShardId};
 
 use self::events::{put_event, read_event};
 use self::fields::{Reader, Writer};
 use self::ops::{put_op, read_op};
 pub(crate) use self::run_history::{REMEMBERED_RUNS, RunHistory};
+pub use self::shard_status::ShardStatus;
+use self::shard_status::{put_shard_status, read_shard_status};
 
 /// A smaller message body is copied into the output. A larger one is referenced.
 const COPY_BELOW_BYTES: usize = 4096;
@@ -102,6 +104,8 @@ pub enum NodeMessage {
         has_data: bool,
         /// The free space of the sender's data directory. Older nodes do not report it.
         free_bytes: Option<u64>,
+        /// The sender is configured as a standby. It is sent only together with `free_bytes`.
+        is_standby: bool,
     },
     /// A message for the consumer that takes direct replies under this key.
     DirectReply { key: [u8; 22], message: Message },
@@ -125,8 +129,8 @@ pub enum NodeMessage {
     ClockRequest { sent_ms: u64 },
     /// The response to a clock request.
     ClockReport(ClockReport),
-    /// The sender leads a durable shard in this term.
-    Leader { shard: ShardId, term: Term },
+    /// The durable shards that the sender leads.
+    Shards(Vec<ShardStatus>),
 }
 
 /// The clocks of a node.
@@ -177,7 +181,7 @@ impl NodeMessage {
                 out.byte(4);
                 out.shared(announcement);
             }
-            Self::NodeStatus { run, alarms, level, others, histories, has_data, free_bytes } => {
+            Self::NodeStatus { run, alarms, level, others, histories, has_data, free_bytes, is_standby } => {
                 out.byte(5);
                 out.number(*run);
                 let bits = LEVEL_BITS.iter().filter(|(lowest, _)| level >= lowest);
@@ -198,6 +202,9 @@ impl NodeMessage {
                         out.flag(*has_data);
                     }
                     free_bytes.iter().for_each(|&bytes| out.number(bytes));
+                    if *is_standby && free_bytes.is_some() {
+                        out.flag(true);
+                    }
                 }
             }
             Self::DirectReply { key, message } => {
@@ -219,10 +226,9 @@ impl NodeMessage {
                 out.byte(11);
                 nodes.iter().flat_map(|(name, address)| [name, address]).for_each(|text| out.text(text));
             }
-            Self::Leader { shard, term } => {
-                out.byte(22);
-                out.shard(ShardAddress::Durable(*shard));
-                out.number(term.0);
+            Self::Shards(statuses) => {
+                out.byte(23);
+                statuses.iter().for_each(|status| put_shard_status(&mut out, status));
             }
             Self::Forgotten => out.byte(12),
             Self::Request { number, request } => {
@@ -348,7 +354,16 @@ fn read_message(input: &mut Reader<'_>) -> Read<NodeMessage> {
             confirmed_ms: Some(input.number()?).filter(|&time_ms| time_ms != 0),
             is_outlier: input.flag()?,
         }),
-        22 => NodeMessage::Leader { shard: durable::group_shard(GroupId(input.as_()?))?, term: Term(input.number()?) },
+        23 => {
+            let mut statuses = Vec::new();
+            while !input.rest.is_empty() {
+                if statuses.len() == ShardId::MAX_COUNT as usize {
+                    return None;
+                }
+                statuses.push(read_shard_status(input)?);
+            }
+            NodeMessage::Shards(statuses)
+        }
         _ => return None,
     })
 }
@@ -378,7 +393,8 @@ fn read_status(input: &mut Reader<'_>) -> Read<NodeMessage> {
     }
     let has_data = !input.rest.is_empty() && input.byte()? == 1;
     let free_bytes = if input.rest.is_empty() { None } else { Some(input.number()?) };
-    Some(NodeMessage::NodeStatus { run, alarms, level, others, histories, has_data, free_bytes })
+    let is_standby = !input.rest.is_empty() && input.byte()? == 1;
+    Some(NodeMessage::NodeStatus { run, alarms, level, others, histories, has_data, free_bytes, is_standby })
 }
 
 fn put_exchange_state(out: &mut Writer, state: &ExchangeState) {

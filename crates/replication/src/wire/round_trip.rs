@@ -240,7 +240,7 @@ proptest! {
         let others = [
             NodeMessage::Changes(bytes.clone()),
             NodeMessage::Formation(bytes.clone()),
-            NodeMessage::NodeStatus { run: first, alarms: key[0] & 3, level, others: vec![(second, FeatureLevel(key[1]))], histories: vec![(second, RunHistory::default().with_run(first))], has_data: key[2] > 127, free_bytes: (key[3] > 127).then_some(second) },
+            NodeMessage::NodeStatus { run: first, alarms: key[0] & 3, level, others: vec![(second, FeatureLevel(key[1]))], histories: vec![(second, RunHistory::default().with_run(first))], has_data: key[2] > 127, free_bytes: (key[3] > 127).then_some(second), is_standby: key[3] > 191 },
             NodeMessage::DirectReply { key, message },
             NodeMessage::Progress(Progress::Applied(first)),
             NodeMessage::Progress(Progress::Question { asked_at_us: first, applied: second }),
@@ -251,7 +251,14 @@ proptest! {
             NodeMessage::Request { number: first, request: PeerRequest::decode(bytes.clone()) },
             NodeMessage::Response { number: first, is_last: flag, piece: bytes },
             NodeMessage::ExchangeStateSync(ExchangeStateSync::State { vhost: name, state }),
-            NodeMessage::Leader { shard: ShardId(consumer.local / 2), term: Term(first) },
+            NodeMessage::Shards(vec![super::ShardStatus {
+                shard: ShardId(key[0].into()),
+                term: storage::Term(first),
+                configuration: cluster::Configuration::of_voters(cluster::MemberId::from_raw(second)),
+                lagging: cluster::MemberId::from_raw(first).into_iter().collect(),
+                bytes: second,
+                ..Default::default()
+            }]),
             NodeMessage::IsRequester { number: first, key },
             NodeMessage::RequesterIs { number: first, exists: flag },
             NodeMessage::ClockRequest { sent_ms: first },

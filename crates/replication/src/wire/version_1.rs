@@ -124,6 +124,7 @@ fn messages() -> Vec<NodeMessage> {
             histories: Vec::new(),
             has_data: false,
             free_bytes: None,
+            is_standby: false,
         },
         NodeMessage::DirectReply { key: [9; 22], message: Message::from_parts(b"\0\x01k", b"\0\0", b"body") },
         NodeMessage::Progress(Progress::Applied(7)),

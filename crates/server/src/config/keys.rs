@@ -78,6 +78,10 @@ const LOST_AFTER_MS: std::ops::RangeInclusive<u64> = 1000..=86_400_000;
 
 /// Most nodes whose majority decides about a message: what a group of the log can have.
 const MAX_REPLICAS: u64 = broker::MAX_MEMBERS as u64;
+/// Every cluster begins with twelve shards, and their number never shrinks.
+const SHARDS: std::ops::RangeInclusive<u64> = 12..=broker::topology::ShardId::MAX_COUNT as u64;
+/// The downtime after which a node's replicas are rebuilt, in milliseconds. A year means in effect never.
+const REPLACE_AFTER_MS: std::ops::RangeInclusive<u64> = 1000..=365 * 86_400_000;
 
 /// Largest body of a request to the HTTP API that may be configured, in bytes: what definitions may have.
 const MAX_HTTP_BODY_BYTES: u64 = broker::admin::MAX_DEFINITIONS_BYTES as u64;
@@ -440,7 +444,8 @@ impl Draft {
                 }
             }
             ["queue_leader_locator" | "queue_master_locator"] => {
-                config.leader_locator = LeaderLocator::from_name(value).ok_or("expected client-local or balanced")?;
+                config.leader_locator =
+                    Some(LeaderLocator::from_name(value).ok_or("expected client-local or balanced")?);
             }
             _ => return self.set_client_behaviour(key, value),
         }
@@ -549,6 +554,16 @@ impl Draft {
             ["cluster", "full_restart_timeout"] => {
                 cluster.full_restart_timeout_ms = integer(value, "a number of milliseconds", FULL_RESTART_MS)?;
             }
+            ["cluster", "replication_factor"] => {
+                let factor = integer(value, "a number of nodes", MIN_REPLICAS as u64..=MAX_REPLICAS)?;
+                self.config.placement.replication_factor = Some(factor);
+            }
+            ["cluster", "shards"] => self.config.placement.shards = Some(integer(value, "a number of shards", SHARDS)?),
+            ["cluster", "replace_after"] => {
+                self.config.placement.replace_after_ms =
+                    Some(integer(value, "a number of milliseconds", REPLACE_AFTER_MS)?);
+            }
+            ["cluster", "standby"] => cluster.is_standby = boolean(value)?,
             ["cluster", "lost_after"] => {
                 cluster.lost_after_ms = integer(value, "a number of milliseconds", LOST_AFTER_MS)?;
             }

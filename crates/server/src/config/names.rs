@@ -17,7 +17,8 @@ const KEYS: &str = "
     background_gc_target_interval body_budget.absolute body_budget.relative channel_interceptor.** channel_max channel_max_per_node
     channel_operation_timeout classic_queue.** classic_queue.deliver_before_sync
     cluster.election_timeout cluster.full_restart_timeout
-    cluster.listen cluster.lost_after cluster.secret_file cluster.ssl_options.**
+    cluster.listen cluster.lost_after cluster.replace_after cluster.replication_factor cluster.secret_file cluster.shards
+    cluster.ssl_options.** cluster.standby
     cluster_exchange_limit cluster_formation.** cluster_formation.classic_config.nodes.* cluster_formation.peer_discovery_backend
     cluster_keepalive_interval cluster_name cluster_partition_handling cluster_partition_handling.** cluster_queue_limit cluster_tags.*
     collect_statistics collect_statistics_interval connection_max connection_rate consumer_disconnected_timeout consumer_max_per_channel consumer_timeout

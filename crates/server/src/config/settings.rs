@@ -122,7 +122,7 @@ pub(crate) struct Config {
     /// Node tags, and how voters are placed.
     pub placement: broker::placement::PlacementSettings,
     /// `queue_leader_locator`.
-    pub leader_locator: broker::topology::LeaderLocator,
+    pub leader_locator: Option<broker::topology::LeaderLocator>,
     /// Shovels that run as long as the node does.
     pub shovels: Vec<shovel::StaticShovel>,
     /// Largest message body, in bytes.
@@ -292,6 +292,8 @@ pub(crate) struct ClusterConfig {
     pub full_restart_timeout_ms: u64,
     /// How long a leader may be silent, in milliseconds.
     pub election_timeout_ms: u64,
+    /// `cluster.standby`.
+    pub is_standby: bool,
 }
 
 impl ClusterConfig {
@@ -651,7 +653,7 @@ impl Default for Config {
             reverse_dns_lookups: false,
             default_queue_type: None,
             placement: broker::placement::PlacementSettings::default(),
-            leader_locator: broker::topology::LeaderLocator::default(),
+            leader_locator: None,
             shovels: Vec::new(),
             // RabbitMQ 4 lowered it to 16 MiB; clients of 3.x send larger ones, so it stays what it was.
             max_message_bytes: 134_217_728,
@@ -688,6 +690,7 @@ impl Default for Config {
                 lost_after_ms: 60_000,
                 full_restart_timeout_ms: 20_000,
                 election_timeout_ms: 1000,
+                is_standby: false,
             },
             prometheus: PrometheusConfig {
                 at: HttpAddress { listen: Some(ListenAddress::Any(PROMETHEUS_PORT)), is_optional: true },

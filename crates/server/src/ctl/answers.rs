@@ -164,6 +164,8 @@ pub(super) async fn answer(app: &App, mut admin: Admin, request: &Request) -> Re
         | "grow_to_count"
         | "reclaim_quorum_memory"
         | "shrink"
+        | "list_shards"
+        | "recover_shard"
         | "add_member"
         | "delete_member"
         | "add_replica"
@@ -551,9 +553,16 @@ async fn maintenance(app: &App, admin: &mut Admin, request: &Request) -> Result<
                 return refuse(&format!("cannot place replicas on {count} nodes: only {running} are running"));
             }
         }
-        // All nodes of a cluster have all durable queues.
+        "list_shards" => return Ok(listing(broker::admin::SHARD_FIELDS, admin.shards())),
+        "recover_shard" => {
+            let shard =
+                request.argument(0)?.parse().map_err(|_| usage("the shard must be a number; see list_shards"))?;
+            return Ok(Answer::Value(admin.recover_shard(shard, request.has("accept-loss")).await?.into()));
+        }
+        "shrink" => admin.shrink(request.argument(0)?).await?,
+        // Replicas are placed per shard.
         "add_member" | "add_replica" if node_is_there(request.argument(1)?) => {}
-        "grow" if node_is_there(request.argument(0)?) => {}
+        "grow" if node_is_there(request.argument(0)?) => admin.grow(request.argument(0)?).await?,
         "add_member" | "add_replica" | "grow" => {
             let name = request.argument(usize::from(request.command != "grow"))?;
             if !admin.nodes().iter().any(|node| node["name"] == name) {
@@ -563,8 +572,8 @@ async fn maintenance(app: &App, admin: &mut Admin, request: &Request) -> Result<
         }
         _ => {
             return refuse(
-                "replicas cannot be removed per queue, because every node has all durable queues; use \
-                 forget_cluster_node to remove a node and its replicas",
+                "replicas cannot be removed per queue, because they are placed per shard; use shrink or \
+                 forget_cluster_node to remove the replicas of a node",
             );
         }
     }

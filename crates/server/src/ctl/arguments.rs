@@ -94,6 +94,7 @@ const FLAGS: &[(&str, &str)] = &[
     ("--no-table-headers", "no-table-headers"),
     ("--table-headers", "table-headers"),
     ("--dry-run", "dry-run"),
+    ("--accept-loss", "accept-loss"),
     ("--help", "help"),
     ("-h", "help"),
     ("--global", "global"),

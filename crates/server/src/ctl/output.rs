@@ -254,6 +254,8 @@ impl Call<'_> {
         // A zero would be refused by the system.
         let response_timeout = timeout.filter(|timeout| !timeout.is_zero()).or(match command.name {
             "close_all_connections" if line.has("per-connection-delay") => None,
+            // The node limits its wait for the moves.
+            "shrink" => None,
             "join_cluster" => Some(STARTUP_TIMEOUT),
             _ => Some(TIMEOUT),
         });

@@ -304,7 +304,12 @@ fn placement_text(status: &Value) -> String {
     let zones =
         zones.map(|(node, zone)| format!("Node: {node}, zone: {}={}\n", cell(&placement["zone_tag"]), cell(zone)));
     let warnings = items(&placement["warnings"]).iter().map(|warning| format!("Warning: {}\n", cell(warning)));
-    let lines: String = zones.chain(warnings).collect();
+    let factor = placement["replication_factor"].as_u64().map(|factor| {
+        let (shards, moves) = (cell(&placement["shards"]), cell(&placement["pending_moves"]));
+        format!("Replicas per shard: {factor}\nShards: {shards}, of which {moves} are moving\n")
+    });
+    let standbys = items(&placement["standbys"]).iter().map(|node| format!("Standby: {}\n", cell(node)));
+    let lines: String = factor.into_iter().chain(standbys).chain(zones).chain(warnings).collect();
     format!("Placement\n\nVoters per Raft group: {voters}\nSimultaneous node failures tolerated: {failures}\n{lines}\n")
 }
 

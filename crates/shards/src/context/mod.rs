@@ -63,7 +63,7 @@ pub struct ShardContext {
     withheld: Mutex<Option<FxHashSet<QueueId>>>,
     /// Held for writing while a snapshot replaces the metadata, so that no shard sees half of it.
     metadata_install: RwLock<()>,
-    /// For each in-memory and durable shard, the queues whose settings changed since its last turn.
+    /// By slot, the queues whose settings changed since its last turn.
     changed_settings: Box<[ChangedSettings]>,
     /// A queue runs without its message groups or rate, because a member does not support them.
     dispatch_awaits_upgrade: AtomicBool,
@@ -100,7 +100,7 @@ impl ShardContext {
         membership: Arc<Membership>,
     ) -> Self {
         let (memory, groups) = (Arc::<MessageMemory>::default(), membership.groups());
-        let own_shards = groups.table().own_slots().len();
+        let own_shards = groups.table().capacity();
         Self {
             body_cache: BodyCache::new(Arc::clone(&memory), settings.body_budget_bytes, own_shards),
             table: Arc::clone(groups.table()),

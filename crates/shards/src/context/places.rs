@@ -1,7 +1,7 @@
 //! The leader and the voters of each shard, by node name.
 
-use cluster::MemberId;
-use topology::QueueRecord;
+use durable::shard_group;
+use topology::{QueueRecord, ShardId};
 
 use crate::context::ShardContext;
 
@@ -36,29 +36,43 @@ impl ShardContext {
     }
 
     fn place_of(&self, queue: &QueueRecord) -> Place {
-        self.places().into_iter().nth(self.slot(queue).index()).unwrap_or_default()
+        match queue.location.shard() {
+            Some(shard) => self.place_of_shard(shard),
+            None => self.memory_places().into_iter().nth(self.slot(queue).index()).unwrap_or_default(),
+        }
+    }
+
+    /// The place of a durable shard. The names are sorted.
+    pub fn place_of_shard(&self, shard: ShardId) -> Place {
+        let (peers, connected) = (self.peers(), self.peers().connected());
+        let voters = self.membership().configuration(shard_group(shard)).voters;
+        let mut voters: Vec<_> =
+            voters.into_iter().filter_map(|voter| Some((peers.member_name(voter)?, voter))).collect();
+        voters.sort_unstable();
+        let online = voters.iter().filter(|(_, voter)| *voter == peers.me() || connected.contains(voter));
+        Place {
+            leader: self.groups().leader(shard).and_then(|leader| peers.member_name(leader)),
+            online: online.map(|(name, _)| name.clone()).collect(),
+            members: voters.into_iter().map(|(name, _)| name).collect(),
+        }
     }
 
     /// The place of each shard, by slot.
     pub fn places(&self) -> Vec<Place> {
-        let (table, peers, nodes) = (self.table(), self.peers(), self.membership().nodes());
-        let name_of = |member: MemberId| nodes.iter().find(|node| node.member == member).map(|node| node.name.clone());
+        let mut places = self.memory_places();
+        for (slot, place) in self.table().slots().zip(&mut places) {
+            if let Some(shard) = self.table().shard_id(slot) {
+                *place = self.place_of_shard(shard);
+            }
+        }
+        places
+    }
+
+    /// Like [`Self::places`], with empty places for the durable shards.
+    fn memory_places(&self) -> Vec<Place> {
+        let (table, peers) = (self.table(), self.peers());
         let mut places = vec![Place::default(); table.slots().len()];
         places[..table.memory_slots().len()].fill(Place::on(&peers.own_record().name));
-        for shard in self.table().shard_ids() {
-            let Some(view) = self.groups().status(shard) else {
-                // A node without a replica knows only the leader.
-                let leader = self.groups().leader(shard).and_then(name_of);
-                places[table.durable_slot(shard).index()] = leader.as_deref().map(Place::on).unwrap_or_default();
-                continue;
-            };
-            let members = nodes.iter().filter(|node| view.configuration.voters.contains(&node.member));
-            places[table.durable_slot(shard).index()] = Place {
-                leader: view.leader.and_then(name_of),
-                members: members.clone().map(|node| node.name.clone()).collect(),
-                online: members.filter(|node| node.is_running).map(|node| node.name.clone()).collect(),
-            };
-        }
         for (slot, owner) in table.remote_owners() {
             places[slot.index()] = Place::on(&peers.name_of(owner).unwrap_or_default());
         }

@@ -53,6 +53,14 @@ pub(crate) struct PendingBatch {
     pub(crate) batch: Arc<Batch>,
 }
 
+impl PendingBatch {
+    fn remove_ops(&mut self, is_removed: impl Fn(&Op) -> bool) {
+        let Batch { connection, number, urgent, ref ops, ref buffers } = *self.batch;
+        let ops = ops.iter().filter(|op| !is_removed(op)).cloned().collect();
+        self.batch = Arc::new(Batch { connection, number, urgent, ops, buffers: buffers.clone() });
+    }
+}
+
 /// The state of a consumer or holder in one queue.
 #[derive(Clone, Debug, Default)]
 struct Held {
@@ -352,10 +360,24 @@ impl Forwarder {
         // A batch that no leader has seen has not requeued anything yet.
         let seen = self.pending.iter_mut().take_while(|pending| pending.number < self.unseen);
         for pending in seen.filter(|pending| pending.batch.ops.iter().any(is_requeue)) {
-            let Batch { connection, number, urgent, ref ops, ref buffers } = *pending.batch;
-            let ops = ops.iter().filter(|op| !is_requeue(op)).cloned().collect();
-            pending.batch = Arc::new(Batch { connection, number, urgent, ops, buffers: buffers.clone() });
+            pending.remove_ops(is_requeue);
         }
+    }
+
+    /// Forgets the consumers of all connections that have unacknowledged deliveries or pending settlements, and drops those settlements.
+    /// Returns the connections, which the caller must close.
+    pub(crate) fn drop_deliveries(&mut self) -> BTreeSet<u64> {
+        let holders = self.held.iter().filter(|(_, held)| !held.sequences.is_empty());
+        let mut connections: BTreeSet<u64> = holders.map(|((consumer, _), _)| consumer.connection).collect();
+        let is_settlement = |op: &Op| matches!(op, Op::Settle { .. } | Op::Annotate { .. });
+        for pending in self.pending.iter_mut().filter(|pending| pending.batch.ops.iter().any(is_settlement)) {
+            connections.insert(pending.batch.connection);
+            pending.remove_ops(is_settlement);
+        }
+        self.held.retain(|(consumer, _), _| !connections.contains(&consumer.connection));
+        self.surplus.retain(|consumer, _| !connections.contains(&consumer.connection));
+        self.probe = None;
+        connections
     }
 
     /// This node has stopped leading, and takes the holdings from its queues. It has not applied the batches from `unseen` on.

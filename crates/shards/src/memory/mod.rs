@@ -177,6 +177,7 @@ impl MemoryShard {
                 ShardInput::Link { member, is_up: true } => self.connections.sessions.await_hello(member),
                 ShardInput::FromLeader { .. }
                 | ShardInput::LeaderAnnounced { .. }
+                | ShardInput::Recovered(_)
                 | ShardInput::Link { .. }
                 | ShardInput::Wake => {}
             }

@@ -324,6 +324,7 @@ impl Replica {
     fn lead_if_ready(&mut self, clients: &mut Clients) {
         let Some(term) = self.elected_in.take_if(|_| self.state.context.directory().knows_metadata()) else { return };
         self.step_down(clients);
+        clients.drop_deliveries_of_earlier_epoch();
         self.state.invalidate_move();
         let (metadata_index, records) = self.state.context.queues_of_shard(self.state.id);
         let peers = self.state.context.peers();
@@ -331,7 +332,7 @@ impl Replica {
             term,
             records: records.into_iter().collect(),
             metadata_index,
-            forwarders: peers.connected().into_iter().collect(),
+            forwarders: peers.connected_without_standbys().into_iter().collect(),
             hello_timeout_ms: u64::try_from(peers.timeouts().forwarder_hello().as_millis()).unwrap_or(0),
             timeouts: peers.timeouts().of_queues(),
             is_first: !std::mem::replace(&mut clients.has_had_leader, true),

@@ -77,7 +77,7 @@ impl Route {
     /// effect between routing and enqueueing.
     #[inline]
     pub fn name(&self, shards: &Shards, publish: u64) -> u64 {
-        let has_remote = self.shards.last().is_some_and(|(shard, _)| shards.table().is_remote(*shard));
+        let has_remote = self.shards.iter().any(|(shard, _)| shards.table().is_remote(*shard));
         if has_remote && !self.may_fail(shards) { publish | TOLERATES_LOST_QUEUE } else { publish }
     }
 

@@ -60,6 +60,11 @@ impl ShardTask {
                     self.connect(leader);
                 }
             }
+            (ShardInput::Recovered(term), replica) => {
+                if clients.note_leader_term(term) && !replica.as_ref().is_some_and(Replica::is_leader) {
+                    clients.connect(None, &env);
+                }
+            }
             (ShardInput::Leader(input), Some(replica)) => replica.receive_forwarded(input, clients),
             (ShardInput::FailedLetters(letters), Some(replica)) => replica.park_letters(letters),
             (ShardInput::Query(query), Some(replica)) => replica.answer(query, &mut clients.connections),

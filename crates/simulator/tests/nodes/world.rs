@@ -218,6 +218,7 @@ fn settings(host: &Host, index: usize) -> Settings {
         founder: None,
         secret_file: "not read".into(),
         election_timeout_ms: ELECTION_TIMEOUT_MS,
+        is_standby: false,
     });
     Settings {
         node_name: name,
@@ -234,8 +235,11 @@ fn settings(host: &Host, index: usize) -> Settings {
         // As in a cluster: where clients find a queue stays the same when it grows.
         shards: 1,
         durable_shards: SHARDS,
-        partial_replication: host.partial_replication,
-        placement: PlacementSettings { voters: host.partial_replication.then_some(3), ..PlacementSettings::default() },
+        placement: PlacementSettings {
+            replication_factor: host.partial_replication.then_some(3),
+            shards: host.partial_replication.then_some(SHARDS),
+            ..PlacementSettings::default()
+        },
         cluster,
         ..Settings::default()
     }

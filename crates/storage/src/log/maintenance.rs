@@ -93,6 +93,12 @@ impl Log {
         self.shared.pool.is_space_low.store(is_low, std::sync::atomic::Ordering::Relaxed);
     }
 
+    /// Makes compaction free the dead space in the current files, even if it is below the usual threshold.
+    pub fn reclaim_dead_space(&self) {
+        let mut state = self.shared.state.write();
+        state.reclaim_before = state.files.keys().next_back().copied().unwrap_or_default();
+    }
+
     /// By how many bytes the log is larger than its budget, or than what is live in it allows. `slack_bytes` replaces the option when given.
     pub fn excess_bytes(&self, slack_bytes: Option<u64>) -> u64 {
         self.excess(&self.shared.state.read(), slack_bytes)
@@ -102,7 +108,8 @@ impl Log {
         let options = &self.shared.options;
         let live: u64 = state.files.values().map(LogFile::occupied).sum();
         // On a full disk whatever is not alive keeps publishers waiting.
-        let times = if self.shared.pool.blocks_publishers() { 1 } else { 2 };
+        let is_reclaiming = state.files.keys().next().is_some_and(|oldest| *oldest < state.reclaim_before);
+        let times = if is_reclaiming || self.shared.pool.blocks_publishers() { 1 } else { 2 };
         let allowed = live.saturating_mul(times).saturating_add(slack_bytes.unwrap_or(options.slack_bytes));
         state.log_bytes().saturating_sub(allowed.min(options.budget_bytes)).max(state.retired_bytes())
     }

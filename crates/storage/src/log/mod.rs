@@ -325,6 +325,8 @@ struct State {
     oldest: FileNumber,
     /// The newest corrupt file. Compaction is due until it has left the log.
     retired: FileNumber,
+    /// While a file before this one exists, the log keeps no dead space beyond its slack.
+    reclaim_before: FileNumber,
 }
 
 struct Shared {
@@ -493,7 +495,8 @@ impl Log {
 impl State {
     fn new(chunk_bytes: u32) -> State {
         let (groups, files) = (BTreeMap::new(), BTreeMap::new());
-        State { chunk_bytes, groups, files, accounted: false, oldest: FileNumber(0), retired: FileNumber(0) }
+        let none = FileNumber(0);
+        State { chunk_bytes, groups, files, accounted: false, oldest: none, retired: none, reclaim_before: none }
     }
 
     /// Records before this one are lost, in damage that was accepted: its group notes which entries are, so that it follows.

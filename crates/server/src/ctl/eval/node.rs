@@ -205,7 +205,7 @@ fn is_running(admin: &Admin, app: &App, args: &[Term]) -> Option<bool> {
 fn is_drained(admin: &Admin, app: &App, args: &[Term]) -> Option<bool> {
     let name = args.first().map_or(Some(own_name(app)), Term::as_atom)?;
     if name == own_name(app) {
-        return Some(app.broker.node().is_closed_to_clients());
+        return Some(app.broker.node().is_in_maintenance());
     }
     admin.nodes().iter().find(|node| node["name"] == name)?["maintenance"].as_bool()
 }

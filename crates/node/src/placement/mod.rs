@@ -1,9 +1,13 @@
-//! The replicated inputs of voter and leader placement.
+//! The replicated inputs of the placement of replicas, voters and leaders.
 //!
 //! They are runtime parameters of the internal component [`PLACEMENT`], so they are logged and stored like other metadata. Each node
 //! publishes its own settings, and every node derives the same [`Rules`] from all of them. `docs/formats.md` has the layout.
 
+pub(crate) mod planning;
+mod stored;
+
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use cluster::placement::{MIN_VOTERS, Rules};
 use cluster::{MAX_MEMBERS, MemberId};
@@ -12,6 +16,14 @@ use metadata::{AdminOp, Directory, PLACEMENT};
 use replication::{FeatureLevel, Peers};
 use serde_json::{Value, json};
 use topology::ShardId;
+
+pub(crate) use self::stored::enable_default_factor;
+pub use self::stored::{NodeFlag, StoredPlacement, request_recovery, request_replan};
+
+/// The default of `cluster.replication_factor`. Larger clusters tolerate as many failures as five nodes do.
+pub const DEFAULT_REPLICATION_FACTOR: usize = 5;
+/// The default of `cluster.replace_after`. It is longer than a reboot, because a replacement copies all data of the node.
+const DEFAULT_REPLACE_AFTER_MS: u64 = 600_000;
 
 /// A node's tags are published in one parameter of at most 64 KiB.
 pub const MAX_NODE_TAGS: usize = 32;
@@ -30,23 +42,54 @@ pub struct PlacementSettings {
     pub zone_tag: Option<String>,
     /// `quorum_queue.initial_cluster_size`.
     pub voters: Option<usize>,
+    /// `cluster.replication_factor`.
+    pub replication_factor: Option<usize>,
+    /// `cluster.shards`.
+    pub shards: Option<u32>,
+    /// `cluster.replace_after`.
+    pub replace_after_ms: Option<u64>,
+}
+
+/// The cluster's settings for partial replication. The largest value among the nodes applies, and a missing key counts as its default.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Scale {
+    /// The replicas per shard, if there are that many nodes.
+    pub(crate) factor: usize,
+    /// The largest configured number of shards, or 0.
+    pub(crate) shards: u32,
+    /// Some node has not configured that number.
+    pub(crate) has_default_shards: bool,
+    /// The downtime after which a node's replicas are rebuilt elsewhere.
+    pub(crate) replace_after: Duration,
 }
 
 impl PlacementSettings {
     /// The change that publishes these settings as those of `member`.
     pub(crate) fn publish(&self, member: MemberId) -> AdminOp {
-        let value = json!({"tags": self.tags, "zone_tag": self.zone_tag, "voters": self.voters});
+        let mut value = json!({"tags": self.tags, "zone_tag": self.zone_tag, "voters": self.voters});
+        let optional = [
+            ("replication_factor", self.replication_factor.map(|factor| factor as u64)),
+            ("shards", self.shards.map(u64::from)),
+            ("replace_after_ms", self.replace_after_ms),
+        ];
+        optional
+            .into_iter()
+            .filter(|(_, number)| number.is_some())
+            .for_each(|(key, number)| value[key] = number.into());
         AdminOp::SetParameter { component: PLACEMENT.into(), name: node_key(member), value: value.to_string().into() }
     }
 
     /// Ignores fields that are missing or invalid.
     fn from_json(value: &Value) -> Self {
         let tags = value["tags"].as_object().into_iter().flatten();
-        let voters = value["voters"].as_u64().and_then(|voters| usize::try_from(voters).ok());
+        let nodes = |key| Some(usize::try_from(value.get(key)?.as_u64()?).ok()?.clamp(MIN_VOTERS, MAX_MEMBERS));
         Self {
             tags: tags.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned()))).collect(),
             zone_tag: value["zone_tag"].as_str().map(str::to_owned),
-            voters: voters.map(|voters| voters.clamp(MIN_VOTERS, MAX_MEMBERS)),
+            voters: nodes("voters"),
+            replication_factor: nodes("replication_factor"),
+            shards: value["shards"].as_u64().map(|shards| shards.min(ShardId::MAX_COUNT.into()) as u32),
+            replace_after_ms: value["replace_after_ms"].as_u64(),
         }
     }
 }
@@ -104,7 +147,25 @@ impl PublishedSettings {
             .min()
     }
 
-    /// The rules for the cluster. `own` applies until a node has published its settings, and while a member runs an earlier release:
+    /// The settings of a standby do not count. `own` applies until another node has published its settings.
+    pub(crate) fn scale(&self, own: &PlacementSettings, stored: &StoredPlacement) -> Scale {
+        let mut nodes: Vec<_> =
+            self.0.iter().filter(|(it, _)| !stored.standbys.contains(it)).map(|(_, it)| it).collect();
+        if nodes.is_empty() {
+            nodes.push(own);
+        }
+        let default = if stored.is_partial_by_default { DEFAULT_REPLICATION_FACTOR } else { MAX_MEMBERS };
+        let factors = nodes.iter().map(|node| node.replication_factor.unwrap_or(default));
+        let replace_after_ms = nodes.iter().map(|node| node.replace_after_ms.unwrap_or(DEFAULT_REPLACE_AFTER_MS));
+        Scale {
+            factor: factors.chain(self.0.values().filter_map(|node| node.voters)).fold(MIN_VOTERS, usize::max),
+            shards: nodes.iter().filter_map(|node| node.shards).fold(0, u32::max),
+            has_default_shards: nodes.iter().any(|node| node.shards.is_none()),
+            replace_after: Duration::from_millis(replace_after_ms.fold(0, u64::max)),
+        }
+    }
+
+    /// The rules for the voters and leaders. `own` applies until a node has published its settings, and while a member runs an earlier release:
     /// such a member would undo any other placement in the groups that it leads.
     pub(crate) fn rules(
         &self,
@@ -146,7 +207,8 @@ mod tests {
         const STORED: &str = r#"{"tags":{"az":"a"},"zone_tag":"az","voters":5}"#;
         let stored: Value = serde_json::from_str(STORED).unwrap();
         let tags = [("az".to_owned(), "a".to_owned())].into();
-        let settings = PlacementSettings { tags, zone_tag: Some("az".to_owned()), voters: Some(5) };
+        let settings =
+            PlacementSettings { tags, zone_tag: Some("az".to_owned()), voters: Some(5), ..Default::default() };
         assert_eq!(PlacementSettings::from_json(&stored), settings);
         let member = MemberId::from_raw(0xab).unwrap();
         let AdminOp::SetParameter { name, value, .. } = settings.publish(member) else { panic!("not a parameter") };

@@ -1,0 +1,68 @@
+//! Shards that have lost their majority while the rest of the cluster works, and shards that too few voters protect.
+
+use cluster::placement::MIN_VOTERS;
+use durable::{METADATA, shard_group};
+use topology::ShardId;
+
+use super::{Problem, Severity};
+use crate::Admin;
+
+/// The most queues that one problem names. `list_queues name state` shows all of them.
+const MAX_NAMED_QUEUES: usize = 10;
+
+impl Admin {
+    pub(super) fn problems_of_shards(&self) -> Vec<Problem> {
+        // Without the metadata, the whole cluster is unavailable.
+        if !self.node.membership().has_quorum(METADATA) {
+            return Vec::new();
+        }
+        self.node.shards().table().shard_ids().filter_map(|shard| self.problem_of_shard(shard)).collect()
+    }
+
+    fn problem_of_shard(&self, shard: ShardId) -> Option<Problem> {
+        let (membership, group) = (self.node.membership(), shard_group(shard));
+        let voters = membership.configuration(group).voters;
+        let names = || voters.iter().map(|voter| self.name_of(*voter)).collect::<Vec<_>>().join(", ");
+        let problem = |kind, severity, title, cause, next_step| Problem {
+            kind,
+            severity,
+            object: ("cluster", None, self.node.cluster_name()),
+            title,
+            cause,
+            next_step,
+            since_ms: None,
+            weight: 0,
+        };
+        if !membership.has_quorum(group) {
+            let (queues, count) = self.queues_in_shard(shard, MAX_NAMED_QUEUES);
+            let rest =
+                if count > queues.len() { format!(", and {} more", count - queues.len()) } else { String::new() };
+            let queues = if count == 0 {
+                "It has no queues".to_owned()
+            } else {
+                format!("Its queues: {}{rest}", queues.join(", "))
+            };
+            return Some(problem(
+                "shard_unavailable",
+                Severity::Critical,
+                format!("Shard {shard} has lost its majority, and {count} queues are unavailable"),
+                format!("Most of its voters ({}) are down. {queues}", names()),
+                format!(
+                    "Start those nodes. If they are permanently lost: rabbitmq-queues recover_shard {shard} --accept-loss"
+                ),
+            ));
+        }
+        let wanted =
+            membership.shard_map().rules().without_standbys(&self.node.peers().members()).len().min(MIN_VOTERS);
+        (membership.epoch(shard) > 0 && voters.len() < wanted).then(|| {
+            problem(
+                "shard_under_replicated",
+                Severity::Warning,
+                format!("Shard {shard} has only {} voters since its recovery", voters.len()),
+                format!("A confirm covers only the disks of {}, until other nodes have copied the shard", names()),
+                "Remove the lost nodes with forget_cluster_node, and add new ones. Follow the copies with list_shards"
+                    .to_owned(),
+            )
+        })
+    }
+}

@@ -1,0 +1,163 @@
+//! Lists the shards with their replicas, and moves replicas away from a node or back.
+
+use std::time::Duration;
+
+use cluster::MemberId;
+use durable::shard_group;
+use metadata::{AdminOp, Change};
+use node::placement::{NodeFlag, StoredPlacement};
+use replication::{ClusterNode, FeatureLevel};
+use serde_json::Value;
+use tokio::time::{Instant, sleep};
+use topology::ShardId;
+
+use crate::{Admin, AdminError, Row, row};
+
+/// The fields of [`Admin::shards`].
+pub const SHARD_FIELDS: &[&str] = &["shard", "leader", "replicas", "voters", "target", "queues", "bytes"];
+
+/// How long `shrink` waits for the moves. It is below the lifetime of an HTTP connection.
+const SHRINK_TIMEOUT: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The nodes that store a shard, and those that will. Standbys are in neither list.
+pub(crate) struct Replicas {
+    pub(crate) current: Vec<MemberId>,
+    pub(crate) target: Vec<MemberId>,
+}
+
+impl Admin {
+    /// One row per durable shard. Its moves are complete when `replicas` equals `target`.
+    #[must_use]
+    pub fn shards(&self) -> Vec<Row> {
+        let (shards, connected) = (self.node.shards(), self.node.peers().connected());
+        let describe = |shard: ShardId| {
+            let Replicas { current, target } = self.replicas_of_shard(shard);
+            let leader = self.node.groups().leader(shard);
+            let leader = leader.filter(|leader| *leader == self.node.peers().me() || connected.contains(leader));
+            let announced = shards.table().announcement(shard).map(|it| (it.status.queues, it.status.bytes));
+            let own = || Some((shards.table().load(shard).queues(), shards.replica_bytes(shard)?));
+            let (queues, bytes) =
+                self.node.groups().has_current_replica(shard).then(own).flatten().or(announced).unzip();
+            row([
+                ("shard", shard.0.into()),
+                ("leader", leader.map(|leader| self.name_of(leader)).into()),
+                ("replicas", self.names_of(&current)),
+                ("voters", self.names_of(&self.node.membership().configuration(shard_group(shard)).voters)),
+                ("target", self.names_of(&target)),
+                ("queues", queues.into()),
+                ("bytes", bytes.into()),
+            ])
+        };
+        shards.table().shard_ids().map(describe).collect()
+    }
+
+    /// For each shard, the number of its replicas, and whether it is not on its target nodes yet.
+    #[must_use]
+    pub fn shard_replica_counts(&self) -> Vec<(usize, bool)> {
+        let all = self.node.shards().table().shard_ids().map(|shard| self.replicas_of_shard(shard));
+        all.map(|Replicas { current, target }| (current.len(), current != target)).collect()
+    }
+
+    pub(crate) fn replicas_of_shard(&self, shard: ShardId) -> Replicas {
+        let (map, peers) = (self.node.membership().shard_map(), self.node.peers());
+        if let Some(record) = map.partial_record(shard) {
+            return Replicas { current: record.replicas.clone(), target: record.target.clone() };
+        }
+        let target = map.rules().without_standbys(&peers.members());
+        let mut current = self.node.membership().configuration(shard_group(shard)).members();
+        current.retain(|node| target.contains(node) || !peers.is_standby(*node));
+        // The targets of the first plan are not known yet.
+        let awaits_plan = map.replicas(shard_group(shard)).is_none();
+        Replicas { current, target: if awaits_plan { Vec::new() } else { target } }
+    }
+
+    /// A node that was removed from the cluster can have only its ID.
+    pub(crate) fn name_of(&self, member: MemberId) -> String {
+        let peers = self.node.peers();
+        peers.member_name(member).or_else(|| peers.name_of(member)).unwrap_or_else(|| member.to_string())
+    }
+
+    fn names_of(&self, members: &[MemberId]) -> Value {
+        let mut names: Vec<String> = members.iter().map(|member| self.name_of(*member)).collect();
+        names.sort_unstable();
+        names.into()
+    }
+
+    /// Moves all replicas away from a node, and waits for that. The node keeps serving clients.
+    ///
+    /// # Errors
+    /// The node is not a member or is a standby; too few nodes would remain; or the moves have not ended in time.
+    pub async fn shrink(&mut self, name: &str) -> Result<(), AdminError> {
+        let refused = |reason: String| AdminError::Refused(format!("cannot shrink node {name}: {reason}"));
+        self.check_metadata_lease().await.map_err(|reason| AdminError::Unavailable(reason.to_string()))?;
+        let ClusterNode { member, is_standby, .. } = self.find_node(name)?;
+        if is_standby {
+            return Err(refused("it is a standby, which stores every shard".to_owned()));
+        }
+        self.node.peers().require_level(FeatureLevel::PARTIAL_REPLICATION, "shrink").map_err(refused)?;
+        let factor = self.node.membership().shard_map().rules().factor;
+        let shrunk = StoredPlacement::read(self.node.directory()).shrunk;
+        let nodes = self.node.membership().nodes();
+        let others = nodes.iter().filter(|it| it.member != member && !it.is_standby && !shrunk.contains(&it.member));
+        let (remaining, running) = (others.clone().count(), others.filter(|node| node.is_running).count());
+        match factor {
+            Some(factor) if running >= factor => {}
+            Some(factor) if remaining >= factor => {
+                return Err(refused(format!(
+                    "only {running} of the other nodes are running, and each shard needs {factor} replicas. Start the nodes that are down"
+                )));
+            }
+            _ => {
+                return Err(refused(format!(
+                    "{remaining} nodes would remain, which is fewer than cluster.replication_factor. Add a node first, or remove this \
+                     one with reset or forget_cluster_node"
+                )));
+            }
+        }
+        let record = self.audit("node.shrink", "", name);
+        self.change_placement(NodeFlag::Shrunk.set(member, true)).await?;
+        record.succeeded();
+        let deadline = Instant::now() + SHRINK_TIMEOUT;
+        loop {
+            let (map, shards) = (self.node.membership().shard_map(), self.node.shards().table().shard_ids());
+            let left = shards.filter(|shard| map.has_replica(*shard, member) != Some(false)).count();
+            if left == 0 {
+                return Ok(());
+            }
+            if !StoredPlacement::read(self.node.directory()).shrunk.contains(&member) {
+                return Err(refused("it was grown or removed meanwhile".to_owned()));
+            }
+            if Instant::now() >= deadline {
+                return Err(AdminError::Unavailable(format!(
+                    "node {name} still has {left} shards. The moves continue; follow them with list_shards"
+                )));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Lets a node receive replicas again after [`Self::shrink`]. It does not wait for the moves.
+    ///
+    /// # Errors
+    /// The node is not a member, or the metadata cannot be changed.
+    pub async fn grow(&mut self, name: &str) -> Result<(), AdminError> {
+        let member = self.find_node(name)?.member;
+        if StoredPlacement::read(self.node.directory()).shrunk.contains(&member) {
+            let record = self.audit("node.grow", "", name);
+            self.change_placement(NodeFlag::Shrunk.set(member, false)).await?;
+            record.succeeded();
+        }
+        Ok(())
+    }
+
+    fn find_node(&self, name: &str) -> Result<ClusterNode, AdminError> {
+        let found = self.node.membership().nodes().into_iter().find(|node| node.name == name);
+        found.ok_or_else(|| AdminError::NotFound(format!("node {name} is not a member of the cluster")))
+    }
+
+    pub(crate) async fn change_placement(&mut self, op: AdminOp) -> Result<(), AdminError> {
+        self.link.change(Change { vhost: "".into(), op: op.into() }).await?;
+        Ok(())
+    }
+}

@@ -1,0 +1,168 @@
+//! `recover_shard`: brings back a shard that has lost its majority for good, while the rest of the cluster keeps running.
+//!
+//! The command chooses a founder. The metadata leader then gives the shard a new epoch, which fences its former replicas.
+
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use cluster::placement::Recovery;
+use cluster::{MAX_EPOCH, MemberId, epoch_of};
+use durable::shard_group;
+use node::placement::request_recovery;
+use replication::FeatureLevel;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use time::OffsetDateTime;
+use tokio::time::{Instant, sleep};
+use topology::ShardId;
+
+use crate::request::Request;
+use crate::{Admin, AdminError};
+
+/// How long the running nodes have to describe their replicas.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the command waits for the shard's new leader. The founder may have a long log to apply.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(45);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The most queues that a report names.
+const MAX_NAMED_QUEUES: usize = 100;
+
+/// The end of a replica's log. A greater value is a more advanced replica.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize, PartialEq, Eq, PartialOrd, Ord)]
+struct ReplicaEnd {
+    term: u64,
+    index: u64,
+    /// The time of its newest entry, in milliseconds since 1970.
+    written_ms: Option<u64>,
+}
+
+impl Admin {
+    /// Makes the most advanced surviving replica the only voter of a shard, or creates the shard again without messages. Returns a
+    /// report of what was lost.
+    ///
+    /// # Errors
+    /// The shard does not exist or still has a majority; a node does not respond; or the loss was not accepted.
+    pub async fn recover_shard(&mut self, number: u32, accepts_loss: bool) -> Result<String, AdminError> {
+        let (shard, count) = (ShardId(number), self.node.shards().table().shard_count());
+        let refused = |reason: String| AdminError::Refused(format!("shard {shard} was not recovered: {reason}"));
+        if number >= count {
+            return Err(AdminError::Invalid(format!("there is no shard {shard}; the shards are 0 to {}", count - 1)));
+        }
+        self.check_metadata_lease().await.map_err(|reason| AdminError::Unavailable(reason.to_string()))?;
+        self.node.peers().require_level(FeatureLevel::PARTIAL_REPLICATION, "recover_shard").map_err(refused)?;
+        let epoch = self.node.membership().epoch(shard) + 1;
+        let survivor = self.most_advanced_replica(shard).await.map_err(refused)?;
+        let loss = self.describe_loss(shard, survivor);
+        if !accepts_loss || epoch > MAX_EPOCH {
+            return Err(refused(format!(
+                "this needs --accept-loss. Start the nodes that are down instead, if you can: that loses nothing.\n{loss}"
+            )));
+        }
+        let founder = survivor.map_or(self.node.peers().me(), |(member, _)| member);
+        let record = self.audit("shard.recover", "", &shard.to_string()).with("founder", self.name_of(founder));
+        self.change_placement(request_recovery(shard, Some(Recovery { epoch, founder }))).await?;
+        record.succeeded();
+        let deadline = Instant::now() + LEADER_TIMEOUT;
+        while self.node.shards().table().announcement(shard).is_none_or(|it| epoch_of(it.status.term) < epoch) {
+            if Instant::now() >= deadline {
+                return Err(AdminError::Unavailable(format!(
+                    "the recovery of shard {shard} has begun, but node {} does not lead it yet; read the log of that node",
+                    self.name_of(founder)
+                )));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        tracing::warn!(%shard, "recovered a shard that had lost its majority. {}", loss.replace('\n', " "));
+        Ok(format!("Shard {shard} is available again.\n{loss}"))
+    }
+
+    /// Asks all running nodes. Fails if one of them does not respond, because it may have the best replica, or if one reaches a majority.
+    async fn most_advanced_replica(&mut self, shard: ShardId) -> Result<Option<(MemberId, ReplicaEnd)>, String> {
+        let me = self.node.peers().me();
+        let running = self.node.membership().nodes().into_iter().filter(|node| node.is_running && node.member != me);
+        let running: Vec<_> = running.map(|node| (node.member, node.name)).collect();
+        let mut responses =
+            self.ask_nodes(running.clone(), &Request::Replica { shard: shard.0 }, RESPONSE_TIMEOUT).await;
+        responses.retain(|(_, response)| !response.is_null());
+        if let Some((_, name)) = running.iter().find(|(member, _)| responses.iter().all(|(it, _)| it != member)) {
+            return Err(format!(
+                "node {name} did not describe its replica in time. Repeat the command, or stop that node"
+            ));
+        }
+        responses.push((me, self.own_replica_end(shard.0)));
+        if let Some((member, _)) = responses.iter().find(|(_, response)| response["has_quorum"] == true) {
+            return Err(format!(
+                "node {} reaches its leader or a majority of its voters, so it needs no recovery",
+                self.name_of(*member)
+            ));
+        }
+        let end = |(member, mut response): (MemberId, Value)| {
+            Some((member, serde_json::from_value(response["end"].take()).ok()?))
+        };
+        // A standby is usually far from the clients, so it is chosen only if it has more.
+        let rank =
+            |(member, end): &(MemberId, ReplicaEnd)| (end.term, end.index, !self.node.peers().is_standby(*member));
+        Ok(responses.into_iter().filter_map(end).max_by_key(rank))
+    }
+
+    /// The response to [`Request::Replica`].
+    pub(crate) fn own_replica_end(&self, shard: u32) -> Value {
+        if shard >= self.node.shards().table().shard_count() {
+            return Value::Null;
+        }
+        let (shard, log, membership) = (ShardId(shard), self.node.store().log(), self.node.membership());
+        let group = shard_group(shard);
+        let view = self.node.groups().view(group).filter(|view| !view.configuration.is_empty());
+        let end = view.and_then(|_| log.status(group)).map(|status| ReplicaEnd {
+            term: log.term(group, status.last).unwrap_or(status.compacted.1).0,
+            index: status.last.0,
+            written_ms: node::recovery::last_write_ms(log, group).ok().flatten(),
+        });
+        // Only a replica knows whether its voters can still elect a leader.
+        let is_informed = self.node.groups().has_current_replica(shard) || self.node.groups().leader(shard).is_some();
+        json!({"has_quorum": is_informed && membership.has_quorum(group), "end": end})
+    }
+
+    fn describe_loss(&self, shard: ShardId, survivor: Option<(MemberId, ReplicaEnd)>) -> String {
+        let mut text = match survivor {
+            None => {
+                "No running node has a replica. Its queues keep their definitions and lose all messages.".to_owned()
+            }
+            Some((member, end)) => {
+                let time = end.written_ms.and_then(|ms| OffsetDateTime::from_unix_timestamp((ms / 1000) as i64).ok());
+                let time = time.map(|it| {
+                    format!(", written at {} {:02}:{:02}:{:02} UTC", it.date(), it.hour(), it.minute(), it.second())
+                });
+                let announced = self.node.shards().table().announcement(shard);
+                let missing = announced.map_or(0, |it| it.status.committed.0.saturating_sub(end.index));
+                let missing = (missing > 0).then(|| format!(" At least {missing} later entries were committed."));
+                format!(
+                    "The replica on node {} is kept. It ends with log entry {}{}.{} Messages that were confirmed after that entry are \
+                     lost, and messages that were acknowledged after it are delivered again.",
+                    self.name_of(member),
+                    end.index,
+                    time.unwrap_or_default(),
+                    missing.unwrap_or_default()
+                )
+            }
+        };
+        let (queues, count) = self.queues_in_shard(shard, MAX_NAMED_QUEUES);
+        let _ = write!(text, "\nAffected queues: {count}");
+        queues.iter().for_each(|queue| _ = write!(text, "\n  {queue}"));
+        text
+    }
+
+    /// Describes up to `limit` queues of a shard, and counts all of them.
+    pub(crate) fn queues_in_shard(&self, shard: ShardId, limit: usize) -> (Vec<String>, usize) {
+        let (mut named, mut count) = (Vec::new(), 0);
+        for vhost in self.node.directory().vhosts() {
+            for queue in vhost.read().queues().filter(|queue| queue.location.shard() == Some(shard)) {
+                count += 1;
+                if named.len() < limit {
+                    named.push(format!("'{}' in vhost '{}'", queue.name.escape_debug(), vhost.name().escape_debug()));
+                }
+            }
+        }
+        (named, count)
+    }
+}

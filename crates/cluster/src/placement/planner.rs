@@ -1,0 +1,201 @@
+//! Decides the next state of each shard's stored record. The metadata leader runs it.
+//!
+//! A record only says what is desired. The shard's leader changes the Raft configuration, and a node deletes a replica only after
+//! that leader has confirmed its removal. An outdated record can therefore cause a needless copy, but no loss.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use storage::GroupId;
+
+use super::targets::{self, Shard};
+use super::{Rules, ShardRecord};
+use crate::member::{Configuration, MemberId};
+
+/// The most shards that one node copies at a time. Further copies would compete with its clients for the disk and the network.
+pub const MAX_INCOMING_MOVES: usize = 2;
+/// The weight of all queues of the cluster together, and likewise of all stored bytes.
+const WEIGHT_UNITS: u128 = 1 << 30;
+
+/// The last known state of a shard.
+#[derive(Clone, Debug, Default)]
+pub struct ShardReport {
+    /// The epoch of its last known leader. `None` if no leader is known.
+    pub epoch: Option<u64>,
+    /// Its committed configuration.
+    pub configuration: Configuration,
+    /// The learners that have not caught up.
+    pub lagging: Vec<MemberId>,
+    /// The number of its queues.
+    pub queues: u64,
+    /// The size of its messages.
+    pub bytes: u64,
+}
+
+/// An operator's request to give a shard a new founder.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Recovery {
+    /// The request is valid only if this is the shard's next epoch. Of two concurrent requests, the second has no effect.
+    pub epoch: u64,
+    /// The node that becomes the only voter.
+    pub founder: MemberId,
+}
+
+/// The inputs of one planning step.
+#[derive(Debug)]
+pub struct Planner<'a> {
+    /// The current records, the zones and the chosen leaders.
+    pub rules: &'a Rules,
+    /// The replicas per shard.
+    pub factor: usize,
+    /// The wanted number of shards.
+    pub shards: u32,
+    /// All members except the standbys.
+    pub members: &'a [MemberId],
+    /// The members that may receive replicas.
+    pub eligible: &'a [MemberId],
+    /// The nodes that are running.
+    pub connected: &'a [MemberId],
+    /// The members that have been down for so long that a move to them is cancelled.
+    pub lost: &'a BTreeSet<MemberId>,
+    /// One element for each existing shard.
+    pub reports: &'a BTreeMap<GroupId, ShardReport>,
+    /// The pending recoveries.
+    pub recoveries: &'a BTreeMap<GroupId, Recovery>,
+    /// The targets are chosen again. A change of load alone does not cause that.
+    pub is_plan_outdated: bool,
+}
+
+type Records = BTreeMap<GroupId, ShardRecord>;
+
+impl Planner<'_> {
+    /// The next record of every shard. `None` while the members of a shard are unknown.
+    pub fn next_records(&self) -> Option<Records> {
+        let stored = |group: &GroupId| (*group, self.rules.shards.get(group).cloned().unwrap_or_default());
+        let mut records: Records = self.reports.keys().map(stored).collect();
+        let is_partial = self.members.len() > self.factor;
+        let mut must_plan = self.is_plan_outdated;
+        for (group, record) in &mut records {
+            let report = &self.reports[group];
+            if let Some(recovery) = self.recoveries.get(group).filter(|it| it.epoch == record.epoch + 1) {
+                let founders = vec![recovery.founder];
+                let (replicas, next) = (founders.clone(), founders.clone());
+                *record = ShardRecord { epoch: recovery.epoch, founders, replicas, next, target: Vec::new() };
+            } else if report.epoch == Some(record.epoch) {
+                record.founders.clear();
+                self.complete_move(record, report);
+            }
+            if !is_partial {
+                (record.replicas, record.next, record.target) = Default::default();
+            } else if record.next.is_empty() {
+                record.replicas = report.configuration.members();
+                record.replicas.retain(|node| !self.rules.standbys.contains(node));
+                record.next = Some(record.replicas.clone()).filter(|replicas| !replicas.is_empty())?;
+            }
+            must_plan |= record.target.is_empty();
+        }
+        let added = self.add_shards(&mut records, is_partial);
+        if is_partial {
+            if must_plan || !added.is_empty() {
+                self.choose_targets(&mut records);
+            }
+            for (_, record) in records.iter_mut().filter(|(group, _)| added.contains(group)) {
+                let target = &record.target;
+                (record.founders, record.replicas, record.next) = (target.clone(), target.clone(), target.clone());
+            }
+            self.start_moves(&mut records);
+        }
+        Some(records)
+    }
+
+    /// Records a move that the shard's leader has committed.
+    fn complete_move(&self, record: &mut ShardRecord, report: &ShardReport) {
+        let mut members = report.configuration.members();
+        members.retain(|node| record.next.contains(node) || !self.rules.standbys.contains(node));
+        let has_caught_up = record.incoming().is_none_or(|node| !report.lagging.contains(&node));
+        if members == record.next && !report.configuration.is_joint() && has_caught_up {
+            record.replicas = members;
+        }
+    }
+
+    /// Adds empty shards. That waits while a node is down, because a founder that is down would lower the fault tolerance.
+    fn add_shards(&self, records: &mut Records, is_partial: bool) -> Vec<GroupId> {
+        let founders = if is_partial { self.eligible } else { self.members };
+        let are_running = founders.iter().all(|node| self.connected.contains(node));
+        if !are_running || founders.len() < self.factor.min(self.members.len()) {
+            return Vec::new();
+        }
+        let added: Vec<GroupId> = (records.len() as u32 + 1..=self.shards).map(GroupId).collect();
+        let record = ShardRecord { founders: founders.to_vec(), ..ShardRecord::default() };
+        records.extend(added.iter().map(|group| (*group, record.clone())));
+        added
+    }
+
+    /// A shard weighs its share of the queues plus its share of the stored bytes.
+    fn choose_targets(&self, records: &mut Records) {
+        let share = |of: fn(&ShardReport) -> u64, report: &ShardReport| {
+            let total: u128 = self.reports.values().map(|report| u128::from(of(report))).sum();
+            (u128::from(of(report)) * WEIGHT_UNITS).div_ceil(total.max(1)) as u64
+        };
+        let weight = |report| share(|it| it.queues, report) + share(|it| it.bytes, report);
+        let shard = |(group, record): (&GroupId, &ShardRecord)| Shard {
+            group: *group,
+            weight: self.reports.get(group).map_or(0, weight),
+            nodes: record.next.clone(),
+        };
+        let mut shards: Vec<Shard> = records.iter().map(shard).collect();
+        targets::choose(self.rules, self.factor, self.eligible, self.members, &mut shards);
+        for (record, shard) in records.values_mut().zip(shards) {
+            record.target = if shard.nodes.is_empty() { record.next.clone() } else { shard.nodes };
+        }
+    }
+
+    /// Cancels the moves whose receivers have failed, and starts further ones. The shards with the fewest running replicas go first.
+    fn start_moves(&self, records: &mut Records) {
+        let mut incoming: BTreeMap<MemberId, usize> = BTreeMap::new();
+        for record in records.values_mut() {
+            let receiver = record.incoming();
+            // A step that only removes replicas can wait for a learner that has failed.
+            let has_failed = |node: &MemberId| self.lost.contains(node) || !record.target.contains(node);
+            let is_stuck = |node: &MemberId| !self.is_healthy(*node) && has_failed(node);
+            match receiver {
+                Some(node) if has_failed(&node) => record.next.clone_from(&record.replicas),
+                Some(node) => *incoming.entry(node).or_default() += 1,
+                None if record.next.iter().any(is_stuck) => record.next.clone_from(&record.replicas),
+                None => {}
+            }
+        }
+        let is_idle = |record: &&mut ShardRecord| record.founders.is_empty() && record.next == record.replicas;
+        let mut idle: Vec<_> = records.iter_mut().map(|(group, record)| (record, self.reports.get(group))).collect();
+        idle.retain(|(record, report)| is_idle(record) && report.is_some_and(|it| it.epoch == Some(record.epoch)));
+        idle.sort_by_key(|(record, _)| record.replicas.iter().filter(|node| self.is_healthy(**node)).count());
+        for (record, _) in idle {
+            let has_room = |node: &MemberId| incoming.get(node).is_none_or(|count| *count < MAX_INCOMING_MOVES);
+            if let Some(next) = self.next_step(record, has_room) {
+                record.next = next;
+                record.incoming().into_iter().for_each(|node| *incoming.entry(node).or_default() += 1);
+            }
+        }
+    }
+
+    fn is_healthy(&self, node: MemberId) -> bool {
+        self.connected.contains(&node) && self.members.contains(&node)
+    }
+
+    /// The replicas after one step towards the target: a step copies the shard to at most one node. It gives up a running replica only
+    /// if all remaining ones are running.
+    fn next_step(&self, record: &ShardRecord, has_room: impl Fn(&MemberId) -> bool) -> Option<Vec<MemberId>> {
+        let ShardRecord { replicas, target, .. } = record;
+        let mut missing = target.iter().filter(|node| !replicas.contains(node)).peekable();
+        let mut next = replicas.clone();
+        if missing.peek().is_some() {
+            next.push(*missing.find(|node| self.is_healthy(**node) && has_room(node))?);
+        }
+        let mut surplus: Vec<MemberId> = replicas.iter().copied().filter(|node| !target.contains(node)).collect();
+        surplus.sort_by_key(|node| (self.connected.contains(node), self.members.contains(node)));
+        surplus.truncate(next.len().saturating_sub(target.len()));
+        next.retain(|node| !surplus.contains(node));
+        next.sort_unstable();
+        let is_running = |node: &MemberId| self.connected.contains(node);
+        (next.iter().all(is_running) || !surplus.iter().any(is_running)).then_some(next)
+    }
+}

@@ -1,0 +1,200 @@
+//! Runs the planner against model shards whose leaders commit each desired configuration after a random delay.
+
+use storage::SimRng;
+
+use super::*;
+
+fn member(raw: u64) -> MemberId {
+    MemberId::from_raw(raw).expect("it is not zero")
+}
+
+struct Model {
+    rules: Rules,
+    factor: usize,
+    shards: u32,
+    members: Vec<MemberId>,
+    /// These members are down, and have exceeded `cluster.replace_after`.
+    down: BTreeSet<MemberId>,
+    shrunk: BTreeSet<MemberId>,
+    reports: BTreeMap<GroupId, ShardReport>,
+    recoveries: BTreeMap<GroupId, Recovery>,
+    rng: SimRng,
+    /// The number of replicas that were copied.
+    copies: usize,
+}
+
+impl Model {
+    /// Twelve equally loaded shards on all of `nodes`.
+    fn new(nodes: u64, factor: usize, seed: u64) -> Self {
+        let members: Vec<MemberId> = (1..=nodes).map(member).collect();
+        let configuration = Configuration::of_voters(members.iter().copied());
+        let report = ShardReport { epoch: Some(0), configuration, queues: 3, bytes: 1000, lagging: Vec::new() };
+        Self {
+            rules: Rules::default(),
+            factor,
+            shards: 12,
+            members,
+            down: BTreeSet::new(),
+            shrunk: BTreeSet::new(),
+            reports: (1..=12).map(|group| (GroupId(group), report.clone())).collect(),
+            recoveries: BTreeMap::new(),
+            rng: SimRng::new(seed),
+            copies: 0,
+        }
+    }
+
+    fn connected(&self) -> Vec<MemberId> {
+        self.members.iter().copied().filter(|node| !self.down.contains(node)).collect()
+    }
+
+    fn eligible(&self) -> Vec<MemberId> {
+        self.connected().into_iter().filter(|node| !self.shrunk.contains(node)).collect()
+    }
+
+    /// Runs one planning step, and checks the invariants of moves.
+    fn step(&mut self, is_plan_outdated: bool) {
+        let connected = self.connected();
+        let planner = Planner {
+            rules: &self.rules,
+            factor: self.factor,
+            shards: self.shards,
+            members: &self.members,
+            eligible: &self.eligible(),
+            connected: &connected,
+            lost: &self.down,
+            reports: &self.reports,
+            recoveries: &std::mem::take(&mut self.recoveries),
+            is_plan_outdated,
+        };
+        self.rules.shards = planner.next_records().expect("all configurations are known");
+        for node in &self.members {
+            let incoming = self.rules.shards.values().filter(|record| record.incoming() == Some(*node));
+            assert!(incoming.count() <= MAX_INCOMING_MOVES);
+        }
+        for (group, record) in &self.rules.shards {
+            let running = |nodes: &[MemberId]| nodes.iter().filter(|node| connected.contains(node)).count();
+            assert!(record.next.iter().filter(|node| !record.replicas.contains(node)).count() <= 1, "{record:?}");
+            assert!(running(&record.next) >= running(&record.replicas).min(self.factor), "{record:?}");
+            let report = self.reports.entry(*group).or_default();
+            if !record.founders.is_empty() {
+                report.configuration = Configuration::of_voters(record.founders.iter().copied());
+                report.epoch = Some(record.epoch);
+            } else if self.rng.one_in(3) && record.incoming().is_none_or(|node| connected.contains(&node)) {
+                let next = if record.next.is_empty() { &self.members } else { &record.next };
+                self.copies += next.iter().filter(|node| !report.configuration.contains(**node)).count();
+                report.configuration = Configuration::of_voters(next.iter().copied());
+            }
+        }
+    }
+
+    /// Plans, and completes all moves. Returns the number of copies. A further plan must then move nothing.
+    fn converge(&mut self) -> usize {
+        self.step(true);
+        let is_done = |it: &ShardRecord| it.founders.is_empty() && it.replicas == it.target && it.next == it.target;
+        for round in 0.. {
+            assert!(round < 2000, "the moves do not end: {:?}", self.rules.shards);
+            if self.rules.shards.values().all(is_done) {
+                break;
+            }
+            self.step(false);
+        }
+        let settled = self.rules.shards.clone();
+        self.step(true);
+        assert_eq!(self.rules.shards, settled);
+        std::mem::take(&mut self.copies)
+    }
+
+    /// The number of replicas on each member, among the shards with or without queues.
+    fn counts(&self, are_loaded: bool) -> Vec<usize> {
+        let shards = self.rules.shards.iter().filter(|(group, _)| (self.reports[group].queues > 0) == are_loaded);
+        let count = |node| shards.clone().filter(|(_, record)| record.replicas.contains(node)).count();
+        self.members.iter().map(count).collect()
+    }
+}
+
+#[test]
+fn growing_from_three_to_nine_nodes_copies_each_replica_at_most_once() {
+    let mut model = Model::new(3, 3, 1);
+    assert_eq!(model.converge(), 0);
+    assert!(model.rules.shards.values().all(|record| *record == ShardRecord::default()));
+    (model.members, model.shards) = ((1..=9).map(member).collect(), 36);
+    assert_eq!(model.converge(), 24);
+    assert_eq!((model.counts(true), model.counts(false)), (vec![4; 9], vec![8; 9]));
+}
+
+#[test]
+fn a_fully_replicated_cluster_only_deletes_copies() {
+    let mut model = Model::new(9, 3, 2);
+    let copies = model.converge();
+    assert_eq!((copies, model.counts(true)), (0, vec![4; 9]));
+}
+
+#[test]
+fn replicas_spread_over_zones_before_they_balance() {
+    let mut model = Model::new(6, 3, 3);
+    model.converge();
+    model.rules.zones = (1..).map(member).zip(["a", "b", "c", "c", "c", "c"].map(Box::from)).collect();
+    model.converge();
+    assert_eq!(model.counts(true), [12, 12, 3, 3, 3, 3]);
+}
+
+#[test]
+fn a_shard_keeps_absent_replicas_if_nothing_can_replace_them() {
+    let mut model = Model::new(4, 3, 4);
+    model.converge();
+    model.down = [1, 2].map(member).into();
+    model.converge();
+    assert!(model.rules.shards.values().all(|record| record.replicas.len() == 3));
+    assert_eq!(model.counts(true)[2..], [12, 12]);
+}
+
+#[test]
+fn only_the_first_of_two_recoveries_takes_effect() {
+    let mut model = Model::new(5, 3, 5);
+    model.converge();
+    for founder in [4, 5].map(member) {
+        model.recoveries.insert(GroupId(1), Recovery { epoch: 1, founder });
+        model.step(false);
+        assert_eq!(
+            (model.rules.shards[&GroupId(1)].epoch, &model.rules.shards[&GroupId(1)].replicas[..]),
+            (1, &[member(4)][..])
+        );
+    }
+    model.converge();
+    assert_eq!(model.rules.shards[&GroupId(1)].replicas.len(), 3);
+}
+
+#[test]
+fn the_planner_converges_after_random_changes() {
+    for seed in 0..100 {
+        let mut rng = SimRng::new(seed);
+        let mut model = Model::new(3 + rng.below(7), [3, 3, 4, 5][rng.below(4) as usize], seed);
+        model
+            .reports
+            .values_mut()
+            .for_each(|report| (report.queues, report.bytes) = (rng.below(5), rng.below(1 << 40)));
+        for new in 100..112 {
+            let node = model.members[rng.below(model.members.len() as u64) as usize];
+            match rng.below(6) {
+                0 | 1 => model.members.push(member(new)),
+                2 if model.members.len() > 3 => model.members.retain(|it| *it != node),
+                3 => model.down = [node].into(),
+                4 => model.shrunk = [node].into(),
+                _ => _ = model.rules.leaders.insert(GroupId(1 + rng.below(12) as u32), node),
+            }
+            if seed % 2 == 0 {
+                model.rules.zones = model.members.iter().map(|it| (*it, (it.raw() % 3).to_string().into())).collect();
+            }
+            model.shards = model.shards.max(4 * model.members.len() as u32);
+            model.step(true);
+            (0..rng.below(6)).for_each(|_| model.step(false));
+        }
+        model.down.clear();
+        model.converge();
+        let eligible = model.eligible();
+        for record in model.rules.shards.values().filter(|_| model.members.len() > model.factor) {
+            assert_eq!(record.replicas.len(), model.factor, "seed {seed}");
+            assert!(record.replicas.iter().all(|node| eligible.contains(node)), "seed {seed}: {record:?}");
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! Runs the planner on the metadata leader: collects its inputs, and turns its result into metadata changes.
+
+use std::collections::BTreeMap;
+
+use cluster::MemberId;
+use cluster::placement::{Planner, Rules, ShardRecord, ShardReport};
+use durable::{group_shard, shard_group};
+use metadata::AdminOp;
+use serde_json::{Value, json};
+use shards::Shards;
+use topology::ShardId;
+
+use super::Scale;
+use super::stored::{StoredPlacement, raw, request_recovery, request_replan, set_plan, set_record};
+
+/// The default number of shards per node, once the nodes outnumber the replication factor. Fewer would spread the load unevenly.
+const SHARDS_PER_NODE: u32 = 4;
+
+/// The changes of one planning step. The caller leads the metadata, and has applied its earlier changes.
+pub(crate) fn changes(shards: &Shards, stored: &StoredPlacement, scale: &Scale) -> Vec<AdminOp> {
+    let (peers, map) = (shards.peers(), shards.membership().shard_map());
+    let members = map.rules().without_standbys(&peers.members());
+    let is_partial = members.len() > scale.factor;
+    let default = if is_partial && scale.has_default_shards { SHARDS_PER_NODE * members.len() as u32 } else { 0 };
+    let count = scale.shards.max(default).min(ShardId::MAX_COUNT);
+    let has_requests = !stored.recoveries.is_empty() || stored.is_replan_requested;
+    if !is_partial && stored.shards.is_empty() && count <= shards.table().shard_count() && !has_requests {
+        return Vec::new();
+    }
+    let connected: Vec<MemberId> = peers.connected().into_iter().chain([peers.me()]).collect();
+    // A recovered shard must not wait for the nodes whose failure has caused the recovery.
+    let planned = if stored.recoveries.is_empty() { stored.planned_nodes() } else { Vec::new() };
+    let may_return = |node: &MemberId| planned.contains(node) && peers.downtime(*node) <= scale.replace_after;
+    let is_eligible = |node: &MemberId| !stored.shrunk.contains(node) && (connected.contains(node) || may_return(node));
+    let eligible: Vec<MemberId> = members.iter().copied().filter(is_eligible).collect();
+    let inputs = if is_partial { plan_inputs(map.rules(), scale.factor, &eligible) } else { Value::Null };
+    let planner = Planner {
+        rules: map.rules(),
+        factor: scale.factor,
+        shards: count,
+        members: &members,
+        eligible: &eligible,
+        connected: &connected,
+        lost: &shards.membership().lost_members(),
+        reports: &shards.table().shard_ids().map(|shard| (shard_group(shard), report(shards, shard))).collect(),
+        recoveries: &stored.recoveries,
+        is_plan_outdated: stored.is_replan_requested || inputs != stored.plan,
+    };
+    let mut ops = Vec::new();
+    let Some(records) = planner.next_records() else { return ops };
+    for (shard, record) in records.iter().filter_map(|(group, record)| Some((group_shard(*group)?, record))) {
+        let previous = stored.shards.get(&shard_group(shard)).cloned().unwrap_or_default();
+        if *record != previous {
+            log_move(shards, shard, &previous, record);
+            ops.push(set_record(shard, record));
+        }
+    }
+    ops.extend(stored.recoveries.keys().filter_map(|group| Some(request_recovery(group_shard(*group)?, None))));
+    ops.extend(stored.is_replan_requested.then(|| request_replan(false)));
+    ops.extend((inputs != stored.plan).then(|| set_plan(inputs)));
+    ops
+}
+
+/// A change of any of these causes new targets.
+fn plan_inputs(rules: &Rules, factor: usize, eligible: &[MemberId]) -> Value {
+    let zones: Vec<_> = eligible.iter().map(|node| rules.zones.get(node).map(|zone| &**zone)).collect();
+    let leaders: BTreeMap<_, _> = rules.leaders.iter().map(|(group, node)| (group.0.to_string(), node.raw())).collect();
+    json!({"factor": factor, "nodes": raw(eligible), "zones": zones, "leaders": leaders})
+}
+
+/// Leaders announce their shards from the first record on. Before that, this node has all replicas.
+fn report(shards: &Shards, shard: ShardId) -> ShardReport {
+    let (groups, has_leader) = (shards.groups(), shards.groups().leader(shard).is_some());
+    if let Some(announced) = shards.table().announcement(shard) {
+        let status = &announced.status;
+        return ShardReport {
+            epoch: has_leader.then(|| cluster::epoch_of(status.term)),
+            configuration: status.configuration.clone(),
+            lagging: status.lagging.clone(),
+            queues: status.queues,
+            bytes: status.bytes,
+        };
+    }
+    ShardReport {
+        epoch: None,
+        configuration: groups.configuration(shard).unwrap_or_default(),
+        lagging: Vec::new(),
+        queues: shards.table().load(shard).queues(),
+        bytes: shards.replica_bytes(shard).unwrap_or(0),
+    }
+}
+
+fn log_move(shards: &Shards, shard: ShardId, previous: &ShardRecord, record: &ShardRecord) {
+    if let Some(node) = record.incoming().filter(|node| previous.incoming() != Some(*node)) {
+        tracing::info!(%shard, node = shards.peers().member_name(node), "copying a shard to another node");
+    }
+}

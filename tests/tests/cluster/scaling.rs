@@ -1,0 +1,284 @@
+//! Shards on subsets of nodes: growing, shrinking, replacing a node, recovering a shard, added shards and the standby.
+
+use std::collections::BTreeSet;
+use std::process::Command;
+
+use amq_protocol::protocol::confirm;
+use rustix::process::Signal;
+use serde_json::Value;
+use warrenmq_tests::cluster::Cluster;
+use warrenmq_tests::http::Http;
+use warrenmq_tests::methods::{ack, consume, queue_declare, table, text};
+use warrenmq_tests::node::binary;
+use warrenmq_tests::power::skipped;
+use warrenmq_tests::{Node, Wire, With, eventually};
+
+/// Twelve shards keep the tests short.
+const FACTOR_3: &str = "cluster.replication_factor = 3\ncluster.shards = 12\n";
+const QUEUES: usize = 12;
+
+fn start(nodes: usize, config: &str) -> Cluster {
+    Cluster::start_many(&vec![config.to_owned(); nodes], |_| ())
+}
+
+fn number_of(name: &str) -> usize {
+    usize::from(name.as_bytes()[0] - b'a')
+}
+
+fn shards(node: &Node) -> Vec<Value> {
+    serde_json::from_str(&node.ctl_ok(&["list_shards", "--formatter", "json"])).expect("JSON")
+}
+
+fn names(list: &Value) -> Vec<&str> {
+    list.as_array().expect("a list").iter().map(|name| name.as_str().expect("a name")).collect()
+}
+
+/// Waits until all moves are complete, and exactly the nodes with these one-letter names have replicas.
+#[track_caller]
+fn await_placement(node: &Node, nodes: &str, factor: usize) -> Vec<Value> {
+    let is_placed = |all: &[Value]| {
+        let used: BTreeSet<&str> = all.iter().flat_map(|shard| names(&shard["replicas"])).collect();
+        let is_done = |shard: &Value| {
+            shard["replicas"] == shard["target"]
+                && names(&shard["replicas"]).len() == factor
+                && names(&shard["voters"]).len() >= factor.min(3)
+                && !shard["leader"].is_null()
+        };
+        used.into_iter().collect::<String>() == nodes && all.iter().all(is_done)
+    };
+    let mut all = shards(node);
+    // The timeout applies to each step of progress, because the number of moves varies.
+    while !is_placed(&all) {
+        let before = all.clone();
+        eventually(&format!("the placement changes from {before:?}"), || {
+            all = shards(node);
+            let layout = |it: &Value| ["replicas", "target", "voters"].map(|field| it[field].clone());
+            is_placed(&all) || !all.iter().map(layout).eq(before.iter().map(layout))
+        });
+    }
+    all
+}
+
+/// Declares the queues `q0`, `q1` and so on, one per shard in a new cluster, and publishes `body` to each.
+#[track_caller]
+fn publish_to_all(node: &Node, queues: usize, body: &str) {
+    let mut client = Wire::open(node);
+    let names: Vec<String> = (0..queues).map(|number| format!("q{number}")).collect();
+    for queue in &names {
+        let arguments = table([("x-queue-leader-locator", text("balanced"))]);
+        client.call(queue_declare(queue).with(|m| (m.durable, m.arguments) = (true, arguments)));
+    }
+    client.call(confirm::Select::default());
+    names.iter().for_each(|queue| _ = client.publish("", queue, body));
+    client.all_confirmed(1..=queues as u64);
+}
+
+#[track_caller]
+fn drain(node: &Node, queue: &str) -> Vec<String> {
+    let mut client = Wire::open(node);
+    let bodies = std::iter::from_fn(|| client.take_text(queue)).collect();
+    client.close();
+    bodies
+}
+
+#[track_caller]
+fn assert_all_have(node: &Node, queues: usize, bodies: &[&str]) {
+    (0..queues).for_each(|number| assert_eq!(drain(node, &format!("q{number}")), bodies, "q{number}"));
+}
+
+#[track_caller]
+fn join(cluster: &mut Cluster, name: &str, config: &str) {
+    let number = cluster.start_single_with(name, config);
+    for command in [&["stop_app"][..], &["reset"], &["join_cluster", cluster.address(0)], &["start_app"]] {
+        cluster.node(number).ctl_ok(command);
+    }
+}
+
+/// Runs `warrenmq recover` for a stopped node. Returns whether it succeeded, and its output.
+fn recover(cluster: &Cluster, number: usize, options: &[&str]) -> (bool, String) {
+    let setup = cluster.setup(number);
+    let secret = setup.arguments.iter().skip_while(|word| *word != "--cluster-secret-file").take(2);
+    let mut command = Command::new(binary());
+    command.args(["recover", "--yes", "--data-dir"]).arg(setup.data_dir.as_ref().expect("it has one"));
+    let output = command.args(secret).args(options).output().expect("the binary runs");
+    (output.status.success(), String::from_utf8([output.stdout, output.stderr].concat()).expect("UTF-8"))
+}
+
+#[test]
+fn a_cluster_grows_and_shrinks_while_a_consumer_keeps_its_delivery() {
+    let mut cluster = start(3, "cluster.replication_factor = 3\n");
+    await_placement(cluster.node(0), "abc", 3);
+    publish_to_all(cluster.node(0), QUEUES, "first");
+    let (_, refusal) = cluster.node(0).ctl_fails(&["shrink", "c"]);
+    assert!(refusal.contains("fewer than cluster.replication_factor"), "{refusal}");
+    let mut consumer = Wire::open(cluster.node(2));
+    consumer.call(queue_declare("held").with(|m| m.durable = true));
+    consumer.call(consume("held", "worker"));
+    consumer.publish("", "held", "during the moves");
+    assert_eq!(consumer.delivery().text(), "during the moves");
+
+    join(&mut cluster, "d", "cluster.replication_factor = 3\n");
+    eventually("shards are added", || shards(cluster.node(3)).len() == 16);
+    await_placement(cluster.node(3), "abcd", 3);
+    publish_to_all(cluster.node(3), QUEUES, "second");
+    cluster.node(0).ctl_ok(&["shrink", "c"]);
+    assert_eq!(Http::of(cluster.node(1)).get("/api/shards").as_array().map(Vec::len), Some(16));
+    await_placement(cluster.node(2), "abd", 3);
+    let is_snapshot = |file: std::fs::DirEntry| file.file_name().to_string_lossy().starts_with("replica-");
+    eventually("c deletes its replicas", || !cluster.node(2).data_dir().read_dir().unwrap().flatten().any(is_snapshot));
+
+    consumer.send(ack(1)).publish("", "held", "after the moves");
+    assert_eq!(consumer.delivery().text(), "after the moves");
+    consumer.send(ack(2));
+    consumer.close();
+    publish_to_all(cluster.node(2), QUEUES, "third");
+    for command in ["stop_app", "reset"] {
+        cluster.node(2).ctl_ok(&[command]);
+    }
+    cluster.kill(2);
+    cluster.kill(0);
+    assert_all_have(cluster.node(3), QUEUES, &["first", "second", "third"]);
+    assert!(drain(cluster.node(1), "held").is_empty());
+}
+
+#[test]
+fn the_replicas_of_an_absent_node_are_rebuilt_and_it_gets_some_back() {
+    let mut cluster = start(4, &format!("{FACTOR_3}cluster.replace_after = 1000\n"));
+    await_placement(cluster.node(0), "abcd", 3);
+    publish_to_all(cluster.node(0), QUEUES, "first");
+    cluster.kill(1);
+    await_placement(cluster.node(0), "acd", 3);
+    publish_to_all(cluster.node(0), QUEUES, "second");
+    cluster.start_missing();
+    await_placement(cluster.node(1), "abcd", 3);
+    cluster.kill(0);
+    assert_all_have(cluster.node(1), QUEUES, &["first", "second"]);
+}
+
+#[test]
+fn a_lost_shard_stays_local_and_its_former_replicas_are_fenced_after_its_recovery() {
+    let mut cluster = start(5, FACTOR_3);
+    let placed = await_placement(cluster.node(0), "abcde", 3);
+    publish_to_all(cluster.node(0), QUEUES, "first");
+    let (_, refusal) = cluster.node(0).ctl_fails(&["recover_shard", "0", "--accept-loss"]);
+    assert!(refusal.contains("needs no recovery"), "{refusal}");
+    let replicas: Vec<usize> = names(&placed[0]["replicas"]).into_iter().map(number_of).collect();
+    let observer = (0..5).find(|node| !replicas.contains(node)).expect("two nodes have no replica");
+    let (lost, survivor) = (&replicas[..2], replicas[2]);
+    let mut holder = Wire::open(cluster.node(observer));
+    // The survivor misses an entry that the others commit.
+    cluster.stop(survivor);
+    publish_to_all(cluster.node(observer), QUEUES, "second");
+    let queues: Vec<String> = (0..QUEUES).map(|number| format!("q{number}")).collect();
+    queues.iter().for_each(|queue| _ = holder.get(queue));
+    lost.iter().for_each(|node| cluster.kill(*node));
+    cluster.start_one(survivor);
+
+    let node = cluster.node(observer);
+    eventually("the shard is reported", || node.ctl(&["problems"]).stdout.windows(12).any(|it| it == b"Shard 0 has "));
+    eventually("the node stays ready", || node.ctl(&["check_readiness"]).status.success());
+    let mut client = Wire::open(node);
+    client.call(queue_declare("new").with(|m| m.durable = true));
+    client.publish("", "new", "on a working shard").has_ready("new", 1);
+    let mut report = String::new();
+    eventually("the loss must be accepted", || {
+        report = node.ctl_fails(&["recover_shard", "0"]).1;
+        report.contains("--accept-loss")
+    });
+    let queue = queues.iter().find(|queue| report.contains(&format!("'{queue}'"))).expect("the shard has a queue");
+    assert!(node.ctl_ok(&["recover_shard", "0", "--accept-loss"]).contains("is kept"));
+    assert!(holder.connection_close().reply_text.as_str().contains("recovered"));
+    client.call(confirm::Select::default());
+    client.publish("", queue, "third").all_confirmed(1..=1);
+
+    cluster.start_missing();
+    await_placement(cluster.node(lost[0]), "abcde", 3);
+    cluster.kill(survivor);
+    assert_eq!(drain(cluster.node(lost[0]), queue), ["first", "third"]);
+}
+
+#[test]
+fn recovery_from_a_node_without_every_shard_names_the_missing_queues() {
+    let mut cluster = start(4, FACTOR_3);
+    await_placement(cluster.node(0), "abcd", 3);
+    publish_to_all(cluster.node(0), QUEUES, "first");
+    eventually("a has its data", || cluster.status(0).matches("has all data").count() == 4);
+    eventually("a has deleted the other shards", || cluster.node(0).log().matches("deleted a replica").count() >= 3);
+    (0..4).for_each(|node| cluster.kill(node));
+    let (succeeded, report) = recover(&cluster, 0, &[]);
+    assert!(!succeeded && report.contains("--accept-loss"), "{report}");
+    assert!(recover(&cluster, 0, &["--accept-loss"]).0);
+    cluster.start_one(0);
+    publish_to_all(cluster.node(0), QUEUES, "second");
+    assert_eq!(report.matches("Missing: ").count(), 3, "{report}");
+    for queue in (0..QUEUES).map(|number| format!("q{number}")) {
+        let is_missing = report.contains(&format!("Missing: queue '{queue}'"));
+        assert_eq!(drain(cluster.node(0), &queue), ["first", "second"][usize::from(is_missing)..], "{queue}");
+    }
+}
+
+#[test]
+fn a_single_node_adds_shards_and_keeps_them() {
+    let mut node = Node::start_with("cluster.shards = 20\n");
+    eventually("all shards have a leader", || {
+        Http::of(&node).get("/api/shards").as_array().unwrap().iter().filter(|it| !it["leader"].is_null()).count() == 20
+    });
+    publish_to_all(&node, 40, "first");
+    assert!(shards(&node)[12..].iter().any(|shard| shard["queues"] != 0), "added shards take new queues");
+    node.kill();
+    let setup = warrenmq_tests::Setup { config: Some(String::new()), ..node.setup().clone() };
+    node.restart_as(setup).expect("it starts");
+    assert_eq!(shards(&node).len(), 20);
+    assert_all_have(&node, 40, &["first"]);
+}
+
+#[test]
+fn a_standby_serves_no_clients_slows_nothing_and_is_promoted_by_recover() {
+    let mut cluster = start(3, "");
+    publish_to_all(cluster.node(0), QUEUES, "first");
+    join(&mut cluster, "d", "cluster.standby = true\n");
+    eventually("the standby has all data", || cluster.status(0).matches("has all data").count() == 4);
+    assert!(await_placement(cluster.node(0), "abc", 3).iter().all(|shard| names(&shard["voters"]) == ["a", "b", "c"]));
+    assert!(cluster.node(3).ctl_fails(&["check_readiness"]).1.contains("standby"));
+    assert!(Wire::try_open(cluster.node(3).addr()).is_none());
+
+    cluster.node(3).ctl_ok(&["set_vm_memory_high_watermark", "absolute", "1"]);
+    eventually("the standby has an alarm", || !cluster.node(3).ctl(&["check_local_alarms"]).status.success());
+    publish_to_all(cluster.node(1), QUEUES, "second");
+    cluster.node(3).signal(Signal::STOP);
+    publish_to_all(cluster.node(2), QUEUES, "third");
+    cluster.node(3).signal(Signal::CONT);
+    eventually("the standby catches up", || cluster.status(0).matches("has all data").count() == 4);
+
+    (0..4).for_each(|node| cluster.kill(node));
+    let (succeeded, report) = recover(&cluster, 3, &[]);
+    assert!(succeeded, "{report}");
+    cluster.start_one(3);
+    assert_all_have(cluster.node(3), QUEUES, &["first", "second", "third"]);
+}
+
+/// `WARRENMQ_EARLIER_BIN` names the binary of an earlier release.
+#[test]
+fn an_upgraded_cluster_of_six_nodes_keeps_all_copies_until_the_factor_is_set() {
+    let Some(earlier) = std::env::var_os("WARRENMQ_EARLIER_BIN") else {
+        return skipped("no previous release to upgrade from: run `./test previous rust`, or set WARRENMQ_EARLIER_BIN");
+    };
+    let mut cluster = Cluster::start_many(&vec![String::new(); 6], |setup| setup.binary = Some(earlier.clone().into()));
+    publish_to_all(cluster.node(0), QUEUES, "first");
+    for number in 0..6 {
+        cluster.stop(number);
+        cluster.upgrade(number);
+        if number > 0 {
+            cluster.configure(number, FACTOR_3);
+        }
+        cluster.start_one(number);
+    }
+    publish_to_all(cluster.node(0), QUEUES, "second");
+    await_placement(cluster.node(0), "abcdef", 6);
+    assert!(cluster.node(0).ctl_fails(&["shrink", "b"]).1.contains("cluster.replication_factor"));
+    cluster.stop(0);
+    cluster.configure(0, FACTOR_3);
+    cluster.start_one(0);
+    await_placement(cluster.node(0), "abcdef", 3);
+    assert_all_have(cluster.node(5), QUEUES, &["first", "second"]);
+}
