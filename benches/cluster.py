@@ -1,9 +1,10 @@
 #!/usr/bin/env python3
-"""Cluster benchmarks: the failover pause with much data, and the cost of a message on 3, 5 and 7 nodes.
+"""Cluster benchmarks: the failover pause with much data, and the cost of a message by cluster size.
 
     benches/cluster.py failover --queues 100000
     benches/cluster.py failover --messages 5000000
-    benches/cluster.py scale --nodes 3,5,7 --messages 500000
+    benches/cluster.py scale --nodes 3,9 --set cluster.replication_factor=3
+    benches/cluster.py scale --nodes 3,9 --set cluster.replication_factor=3 --set message_log.max_write_rate=4MiB --messages 72000
 
 All nodes run on this host. CPU time is reported next to elapsed time, because it depends less on other load.
 Requires Linux and only the Python standard library.
@@ -14,6 +15,7 @@ import base64
 import contextlib
 import json
 import os
+import random
 import socket
 import struct
 import subprocess
@@ -27,6 +29,10 @@ SHARDS = 12
 # The body of one definitions import stays below the HTTP API's size limit.
 QUEUES_PER_IMPORT = 10_000
 TIMEOUT_S = 300
+BALANCED = {"x-queue-leader-locator": "balanced"}
+BACKLOG_PER_QUEUE = 200
+# Leaders announce the sizes of their shards with this delay.
+SIZE_DELAY_S = 3
 
 
 def wait_for(condition, what):
@@ -75,8 +81,8 @@ class Node:
         # The CPU-time clock of another process, as clock_getcpuclockid(3) computes it on Linux.
         return time.clock_gettime((~self.process.pid << 3) | 2)
 
-    def import_queues(self, names):
-        queues = [{"vhost": "/", "name": name, "durable": True} for name in names]
+    def import_queues(self, names, arguments=None):
+        queues = [{"vhost": "/", "name": name, "durable": True, "arguments": arguments or {}} for name in names]
         login = base64.b64encode(b"guest:guest").decode()
         headers = {"authorization": f"Basic {login}", "content-type": "application/json"}
         url = f"http://127.0.0.1:{self.http}/api/definitions"
@@ -88,13 +94,22 @@ class Node:
         return json.loads(subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout)
 
 
+def list_shards(node):
+    try:
+        return json.loads(node.ctl("list_shards", "--formatter", "json"))
+    except subprocess.CalledProcessError:  # An earlier release stores twelve shards on every node.
+        return [{"replicas": [], "target": []}] * SHARDS
+
+
 def await_balance(nodes):
     """Waits until every node has all data and leads its share of the shards."""
 
     def is_balanced():
         listed = json.loads(nodes[0].ctl("cluster_status", "--formatter", "json"))["nodes"]
+        shards = list_shards(nodes[0])
+        is_placed = all(shard["replicas"] == shard["target"] for shard in shards)
         led = [node["durable_shards_led"] for node in listed if node["is_complete"]]
-        return len(led) == len(nodes) and sum(led) == SHARDS and max(led) - min(led) <= 1
+        return len(led) == len(nodes) and sum(led) == len(shards) and max(led) - min(led) <= 2 and is_placed
 
     wait_for(lambda: all(node.is_ready() for node in nodes), "the nodes did not start")
     wait_for(is_balanced, "the leaders were not balanced")
@@ -236,25 +251,27 @@ def failover(options):
 
 
 def scale(options):
-    print("nodes  voters  messages/s  per CPU second: all nodes  busiest node  disk bytes per body byte")
+    """Measures a flow through all queues, and then a backlog. Clients connect to any node, wherever their queue is."""
+    print("nodes  shards  messages/s  per CPU second: all nodes  busiest node  written per body byte, busiest node  share stored")
     for count in options.nodes:
         with cluster(options, count) as nodes:
-            for number in range(SHARDS):
-                nodes[number % count].import_queues([f"load-{number}"])
-            status = json.loads(nodes[0].ctl("quorum_status", "load-0", "--formatter", "json"))
-            voters = sum(replica["Membership"] == "voter" for replica in status)
-            uris = ",".join(f"127.0.0.1:{node.port}" for node in nodes)
-            each = options.messages // SHARDS
-            queues = ["-p", "--queue-pattern", "load-%d", "--queue-pattern-from", 0, "--queue-pattern-to", SHARDS - 1]
-            load = ["-C", each, "-s", options.size, "-c", 1000, "-q", 1000, "-A", 100]
+            nodes[0].import_queues([f"load-{number}" for number in range(options.queues)], BALANCED)
+            uris = ",".join(f"127.0.0.1:{node.port}" for node in random.Random(1).choices(nodes, k=2 * options.queues))
+            each = options.messages // options.queues
+            queues = ["-p", "--queue-pattern", "load-%d", "--queue-pattern-from", 0, "--queue-pattern-to", options.queues - 1]
+            load = ["--uri", uris, *queues, "-s", options.size, "-c", options.confirm]
             before, started = [(node.cpu_seconds(), written(node)) for node in nodes], time.monotonic()
-            nodes[0].perf("--uri", uris, *queues, *load)
-            elapsed, total = time.monotonic() - started, each * SHARDS
+            nodes[0].perf(*load, "-C", each, "-q", 1000, "-A", 100)
+            elapsed, total = time.monotonic() - started, each * options.queues
             cpu = [node.cpu_seconds() - used for node, (used, _) in zip(nodes, before, strict=True)]
-            disk = sum(written(node) - was for node, (_, was) in zip(nodes, before, strict=True))
+            disk = max(written(node) - was for node, (_, was) in zip(nodes, before, strict=True))
+            nodes[0].perf(*load, "-C", BACKLOG_PER_QUEUE, "-y", 0)
+            time.sleep(SIZE_DELAY_S)
+            shards = list_shards(nodes[0])
+            stored = max(sum(it["bytes"] for it in shards if node.name in it["replicas"]) for node in nodes)
             print(
-                f"{count:5}  {voters:6}  {total / elapsed:10.0f}  {total / sum(cpu):25.0f}  {total / max(cpu):12.0f}"
-                f"  {disk / total / options.size:24.1f}"
+                f"{count:5}  {len(shards):6}  {total / elapsed:10.0f}  {total / sum(cpu):25.0f}  {total / max(cpu):12.0f}"
+                f"  {disk / total / options.size:35.2f}  {stored / sum(it['bytes'] for it in shards):12.2f}"
             )
 
 
@@ -283,8 +300,10 @@ def main():
 
     mode = modes.add_parser("scale", parents=[common], help="throughput and CPU cost by cluster size")
     mode.set_defaults(run=scale)
-    mode.add_argument("--nodes", type=lambda text: [int(count) for count in text.split(",")], default=[3, 5, 7])
-    mode.add_argument("--messages", type=int, default=500_000, help="messages in total, over twelve queues")
+    mode.add_argument("--nodes", type=lambda text: [int(count) for count in text.split(",")], default=[3, 9])
+    mode.add_argument("--messages", type=int, default=500_000, help="messages in total")
+    mode.add_argument("--queues", type=int, default=72, help="queues, each with one publisher and one consumer")
+    mode.add_argument("--confirm", type=int, default=200, help="confirms in flight per publisher")
     mode.add_argument("--size", type=int, default=1024, help="message body size in bytes")
 
     options = parser.parse_args()

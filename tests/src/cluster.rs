@@ -144,6 +144,14 @@ impl Cluster {
         self.nodes.len() - 1
     }
 
+    /// Like [`Cluster::start_single_with`], but stopped nodes stay stopped.
+    #[track_caller]
+    pub fn start_one_single(&mut self, name: &str, config: &str) -> usize {
+        self.add_single(name, config);
+        self.start_one(self.nodes.len() - 1);
+        self.nodes.len() - 1
+    }
+
     /// A single node that does not start: what it says.
     #[track_caller]
     pub fn refuses_to_start(&mut self, name: &str, config: &str) -> String {

@@ -2,7 +2,6 @@
 //!
 //! The command chooses a founder. The metadata leader then gives the shard a new epoch, which fences its former replicas.
 
-use std::fmt::Write as _;
 use std::time::Duration;
 
 use cluster::placement::Recovery;
@@ -55,7 +54,7 @@ impl Admin {
         let loss = self.describe_loss(shard, survivor);
         if !accepts_loss || epoch > MAX_EPOCH {
             return Err(refused(format!(
-                "this needs --accept-loss. Start the nodes that are down instead, if you can: that loses nothing.\n{loss}"
+                "this needs --accept-loss. Start the nodes that are down instead, if you can: that loses nothing. {loss}"
             )));
         }
         let founder = survivor.map_or(self.node.peers().me(), |(member, _)| member);
@@ -72,8 +71,8 @@ impl Admin {
             }
             sleep(POLL_INTERVAL).await;
         }
-        tracing::warn!(%shard, "recovered a shard that had lost its majority. {}", loss.replace('\n', " "));
-        Ok(format!("Shard {shard} is available again.\n{loss}"))
+        tracing::warn!(%shard, "recovered a shard that had lost its majority. {loss}");
+        Ok(format!("Shard {shard} is available again. {loss}"))
     }
 
     /// Asks all running nodes. Fails if one of them does not respond, because it may have the best replica, or if one reaches a majority.
@@ -124,7 +123,7 @@ impl Admin {
     }
 
     fn describe_loss(&self, shard: ShardId, survivor: Option<(MemberId, ReplicaEnd)>) -> String {
-        let mut text = match survivor {
+        let text = match survivor {
             None => {
                 "No running node has a replica. Its queues keep their definitions and lose all messages.".to_owned()
             }
@@ -146,14 +145,11 @@ impl Admin {
                 )
             }
         };
-        let (queues, count) = self.queues_in_shard(shard, MAX_NAMED_QUEUES);
-        let _ = write!(text, "\nAffected queues: {count}");
-        queues.iter().for_each(|queue| _ = write!(text, "\n  {queue}"));
-        text
+        format!("{text} {}", self.queues_in_shard(shard, MAX_NAMED_QUEUES).1)
     }
 
-    /// Describes up to `limit` queues of a shard, and counts all of them.
-    pub(crate) fn queues_in_shard(&self, shard: ShardId, limit: usize) -> (Vec<String>, usize) {
+    /// The number of a shard's queues, and a sentence that names up to `limit` of them.
+    pub(crate) fn queues_in_shard(&self, shard: ShardId, limit: usize) -> (usize, String) {
         let (mut named, mut count) = (Vec::new(), 0);
         for vhost in self.node.directory().vhosts() {
             for queue in vhost.read().queues().filter(|queue| queue.location.shard() == Some(shard)) {
@@ -163,6 +159,7 @@ impl Admin {
                 }
             }
         }
-        (named, count)
+        named.extend((count > limit).then(|| format!("and {} more", count - limit)));
+        (count, if count == 0 { "It has no queues".to_owned() } else { format!("Its queues: {}", named.join(", ")) })
     }
 }

@@ -149,6 +149,8 @@ pub struct Settings {
     pub integrity: shards::IntegritySettings,
     /// Every sync of a file takes so much longer, to see how a node does on a slow device.
     pub sync_delay: Duration,
+    /// `message_log.max_write_rate`, in bytes per second. 0 means unlimited.
+    pub log_write_rate: u64,
     /// Whether the write-ahead log bypasses the page cache on a fast device.
     pub log_direct_io: bool,
     /// `classic_queue.deliver_before_sync`: the default for queues without the policy key or argument.
@@ -234,6 +236,7 @@ impl Default for Settings {
             log_budget_bytes: 16 << 30,
             integrity: shards::IntegritySettings::default(),
             sync_delay: Duration::ZERO,
+            log_write_rate: 0,
             log_direct_io: true,
             deliver_before_sync: false,
             disk_free_limit_bytes: 50_000_000.into(),

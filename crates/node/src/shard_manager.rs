@@ -93,7 +93,7 @@ impl ShardManager {
             Step::Open(founders) => {
                 shards::open_replica(&self.shards, shard);
                 membership.open_group(shard, &founders)?;
-                tracing::debug!(%shard, "opened a replica");
+                tracing::info!(%shard, "opened a replica");
                 true
             }
             Step::FoundEpoch => {
@@ -113,8 +113,12 @@ impl ShardManager {
 
     async fn delete_replica(&self, closed: Option<ClosedGroup>) -> bool {
         let Some(closed) = closed else { return false };
+        // A node that joins begins with an empty replica of each initial shard.
+        let has_data = self.shards.store().log().status(shard_group(self.shard)).is_some_and(|it| it.last.0 > 0);
         shards::close_replica(&self.shards, self.shard, closed.write_tombstone()).await;
-        tracing::info!(shard = %self.shard, "deleted a replica that this node no longer needs");
+        if has_data {
+            tracing::info!(shard = %self.shard, "deleted a replica that this node no longer needs");
+        }
         true
     }
 }

@@ -51,9 +51,9 @@ impl Node {
         admin_requests: mpsc::Sender<IncomingRequest>,
         claimed: impl FnOnce(),
     ) -> Result<Arc<Self>, StartError> {
-        let disk: Arc<dyn FileSystem> = match settings.sync_delay {
-            Duration::ZERO => Arc::new(DiskFs),
-            delay => Arc::new(SlowSync::new(DiskFs, delay)),
+        let disk: Arc<dyn FileSystem> = match (settings.sync_delay, settings.log_write_rate) {
+            (Duration::ZERO, 0) => Arc::new(DiskFs),
+            (delay, rate) => Arc::new(SlowSync::new(DiskFs, delay).with_log_write_rate(rate)),
         };
         if settings.accept_damage {
             crate::startup_repair::check_may_accept_damage(&settings)?;

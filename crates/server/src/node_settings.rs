@@ -62,6 +62,7 @@ pub(crate) fn settings(config: &Config) -> anyhow::Result<Settings> {
         log_budget_bytes: config.log_budget_bytes,
         integrity: config.integrity,
         sync_delay: config.sync_delay,
+        log_write_rate: config.log_write_rate,
         log_direct_io: config.log_direct_io,
         deliver_before_sync: config.deliver_before_sync,
         body_budget_bytes: config.body_budget.map(|budget| budget.limit_bytes(total_memory_bytes)),

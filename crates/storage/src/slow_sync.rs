@@ -1,4 +1,4 @@
-//! A file system whose syncs take longer: for benches that ask what happens on a device of 500 syncs per second.
+//! A file system that imitates a slow device, for benchmarks and tests.
 
 use std::{
     io::{self, IoSlice},
@@ -11,34 +11,44 @@ use std::{
 
 use crate::fs::{File, FileSystem, Listed, Lock};
 
-/// Adds a delay to every sync of a file; all else goes straight to the file system below.
+/// Adds a delay to every sync of a file, and can limit the write rate of the write-ahead log.
 pub struct SlowSync<F> {
     below: F,
     delay: Duration,
+    /// 0 means unlimited.
+    log_bytes_per_second: u64,
 }
 
 impl<F: FileSystem> SlowSync<F> {
     /// Each sync of a file takes at least `delay` longer.
     pub fn new(below: F, delay: Duration) -> SlowSync<F> {
-        SlowSync { below, delay }
+        SlowSync { below, delay, log_bytes_per_second: 0 }
     }
 
-    fn wrap(&self, file: Arc<dyn File>) -> Arc<dyn File> {
-        Arc::new(SlowFile { file, delay: self.delay })
+    /// Delays each write to a file in a directory named `log`, in proportion to its size. 0 means no delay.
+    #[must_use]
+    pub fn with_log_write_rate(self, log_bytes_per_second: u64) -> SlowSync<F> {
+        SlowSync { log_bytes_per_second, ..self }
+    }
+
+    fn wrap(&self, path: &Path, file: Arc<dyn File>) -> Arc<dyn File> {
+        let is_log = path.parent().is_some_and(|dir| dir.ends_with("log"));
+        let bytes_per_second = if is_log { self.log_bytes_per_second } else { 0 };
+        Arc::new(SlowFile { file, delay: self.delay, bytes_per_second })
     }
 }
 
 impl<F: FileSystem> FileSystem for SlowSync<F> {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        Ok(self.wrap(self.below.create(path)?))
+        Ok(self.wrap(path, self.below.create(path)?))
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        Ok(self.wrap(self.below.open(path)?))
+        Ok(self.wrap(path, self.below.open(path)?))
     }
 
     fn open_direct(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        Ok(self.wrap(self.below.open_direct(path)?))
+        Ok(self.wrap(path, self.below.open_direct(path)?))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<Listed>> {
@@ -77,6 +87,8 @@ impl<F: FileSystem> FileSystem for SlowSync<F> {
 struct SlowFile {
     file: Arc<dyn File>,
     delay: Duration,
+    /// 0 means unlimited.
+    bytes_per_second: u64,
 }
 
 impl File for SlowFile {
@@ -93,6 +105,10 @@ impl File for SlowFile {
     }
 
     fn write_at(&self, buffers: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
+        let bytes: u64 = buffers.iter().map(|buffer| buffer.len() as u64).sum();
+        if let Some(micros) = (bytes * 1_000_000).checked_div(self.bytes_per_second) {
+            thread::sleep(Duration::from_micros(micros));
+        }
         self.file.write_at(buffers, offset)
     }
 

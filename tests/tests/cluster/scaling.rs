@@ -7,7 +7,7 @@ use amq_protocol::protocol::confirm;
 use rustix::process::Signal;
 use serde_json::Value;
 use warrenmq_tests::cluster::Cluster;
-use warrenmq_tests::http::Http;
+use warrenmq_tests::http::{Http, WITH_API};
 use warrenmq_tests::methods::{ack, consume, queue_declare, table, text};
 use warrenmq_tests::node::binary;
 use warrenmq_tests::power::skipped;
@@ -29,8 +29,9 @@ fn shards(node: &Node) -> Vec<Value> {
     serde_json::from_str(&node.ctl_ok(&["list_shards", "--formatter", "json"])).expect("JSON")
 }
 
+/// The node names without their hosts.
 fn names(list: &Value) -> Vec<&str> {
-    list.as_array().expect("a list").iter().map(|name| name.as_str().expect("a name")).collect()
+    list.as_array().expect("a list").iter().map(|name| &name.as_str().expect("a name")[..1]).collect()
 }
 
 /// Waits until all moves are complete, and exactly the nodes with these one-letter names have replicas.
@@ -87,9 +88,9 @@ fn assert_all_have(node: &Node, queues: usize, bodies: &[&str]) {
 }
 
 #[track_caller]
-fn join(cluster: &mut Cluster, name: &str, config: &str) {
-    let number = cluster.start_single_with(name, config);
-    for command in [&["stop_app"][..], &["reset"], &["join_cluster", cluster.address(0)], &["start_app"]] {
+fn join(cluster: &mut Cluster, name: &str, config: &str, seed: usize) {
+    let number = cluster.start_one_single(name, config);
+    for command in [&["stop_app"][..], &["reset"], &["join_cluster", cluster.address(seed)], &["start_app"]] {
         cluster.node(number).ctl_ok(command);
     }
 }
@@ -106,7 +107,7 @@ fn recover(cluster: &Cluster, number: usize, options: &[&str]) -> (bool, String)
 
 #[test]
 fn a_cluster_grows_and_shrinks_while_a_consumer_keeps_its_delivery() {
-    let mut cluster = start(3, "cluster.replication_factor = 3\n");
+    let mut cluster = start(3, &format!("cluster.replication_factor = 3\n{WITH_API}"));
     await_placement(cluster.node(0), "abc", 3);
     publish_to_all(cluster.node(0), QUEUES, "first");
     let (_, refusal) = cluster.node(0).ctl_fails(&["shrink", "c"]);
@@ -117,7 +118,7 @@ fn a_cluster_grows_and_shrinks_while_a_consumer_keeps_its_delivery() {
     consumer.publish("", "held", "during the moves");
     assert_eq!(consumer.delivery().text(), "during the moves");
 
-    join(&mut cluster, "d", "cluster.replication_factor = 3\n");
+    join(&mut cluster, "d", "cluster.replication_factor = 3\n", 0);
     eventually("shards are added", || shards(cluster.node(3)).len() == 16);
     await_placement(cluster.node(3), "abcd", 3);
     publish_to_all(cluster.node(3), QUEUES, "second");
@@ -220,9 +221,7 @@ fn recovery_from_a_node_without_every_shard_names_the_missing_queues() {
 #[test]
 fn a_single_node_adds_shards_and_keeps_them() {
     let mut node = Node::start_with("cluster.shards = 20\n");
-    eventually("all shards have a leader", || {
-        Http::of(&node).get("/api/shards").as_array().unwrap().iter().filter(|it| !it["leader"].is_null()).count() == 20
-    });
+    eventually("all shards have a leader", || shards(&node).iter().filter(|it| !it["leader"].is_null()).count() == 20);
     publish_to_all(&node, 40, "first");
     assert!(shards(&node)[12..].iter().any(|shard| shard["queues"] != 0), "added shards take new queues");
     node.kill();
@@ -236,7 +235,7 @@ fn a_single_node_adds_shards_and_keeps_them() {
 fn a_standby_serves_no_clients_slows_nothing_and_is_promoted_by_recover() {
     let mut cluster = start(3, "");
     publish_to_all(cluster.node(0), QUEUES, "first");
-    join(&mut cluster, "d", "cluster.standby = true\n");
+    join(&mut cluster, "d", "cluster.standby = true\n", 0);
     eventually("the standby has all data", || cluster.status(0).matches("has all data").count() == 4);
     assert!(await_placement(cluster.node(0), "abc", 3).iter().all(|shard| names(&shard["voters"]) == ["a", "b", "c"]));
     assert!(cluster.node(3).ctl_fails(&["check_readiness"]).1.contains("standby"));
@@ -254,7 +253,19 @@ fn a_standby_serves_no_clients_slows_nothing_and_is_promoted_by_recover() {
     let (succeeded, report) = recover(&cluster, 3, &[]);
     assert!(succeeded, "{report}");
     cluster.start_one(3);
-    assert_all_have(cluster.node(3), QUEUES, &["first", "second", "third"]);
+    publish_to_all(cluster.node(3), QUEUES, "fourth");
+
+    // Failback.
+    for name in ["e", "f", "g"] {
+        join(&mut cluster, name, "", 3);
+    }
+    eventually("the new nodes have all data", || cluster.status(3).matches("has all data").count() == 4);
+    for command in [&["stop_app"][..], &["reset"], &["join_cluster", cluster.address(4)], &["start_app"]] {
+        cluster.node(3).ctl_ok(command);
+    }
+    assert!(cluster.node(3).ctl_fails(&["check_readiness"]).1.contains("standby"));
+    await_placement(cluster.node(4), "efg", 3);
+    assert_all_have(cluster.node(4), QUEUES, &["first", "second", "third", "fourth"]);
 }
 
 /// `WARRENMQ_EARLIER_BIN` names the binary of an earlier release.

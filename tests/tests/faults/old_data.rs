@@ -379,6 +379,27 @@ fn closed_replicas_reopen_from_their_tombstones() {
     assert_eq!(client.messages(3).iter().map(|(offset, _)| *offset).collect::<Vec<_>>(), [0, 1, 2]);
 }
 
+/// Thirteen shards have three replicas each. Shard 0 was recovered, node `e` was shrunk, and `f` is a standby. Each queue has one message.
+#[test]
+fn shard_records_epochs_and_a_standby_are_kept() {
+    let mut configs = vec!["cluster.replication_factor = 3\ncluster.shards = 13\n".to_owned(); 6];
+    configs[5] += "cluster.standby = true\n";
+    let cluster = Cluster::start_many(&configs, |setup| {
+        let data = setup.data_dir.as_ref().expect("each node has a directory");
+        unpack("shard-records", &data.file_name().expect("it is named after its node").to_string_lossy(), data);
+    });
+    let mut client = Wire::open(cluster.node(4));
+    for queue in (0..13).map(|number| format!("q{number}")) {
+        assert_eq!(std::iter::from_fn(|| client.take_text(&queue)).collect::<Vec<_>>(), [queue.as_str()]);
+    }
+    let listed = cluster.node(4).ctl_ok(&["list_shards", "--formatter", "json"]);
+    assert!(
+        listed.matches("\"shard\"").count() == 13 && !listed.contains("\"e\"") && !listed.contains("\"f\""),
+        "{listed}"
+    );
+    assert!(cluster.node(4).ctl_ok(&["cluster_status"]).contains("Standby: f"));
+}
+
 /// The sessions `early` and `late` have the same state. That of the first is in the metadata snapshot, and that of the second in the log.
 #[test]
 fn mqtt_sessions_wills_and_retained_messages_are_restored() {

@@ -34,14 +34,7 @@ impl Admin {
             weight: 0,
         };
         if !membership.has_quorum(group) {
-            let (queues, count) = self.queues_in_shard(shard, MAX_NAMED_QUEUES);
-            let rest =
-                if count > queues.len() { format!(", and {} more", count - queues.len()) } else { String::new() };
-            let queues = if count == 0 {
-                "It has no queues".to_owned()
-            } else {
-                format!("Its queues: {}{rest}", queues.join(", "))
-            };
+            let (count, queues) = self.queues_in_shard(shard, MAX_NAMED_QUEUES);
             return Some(problem(
                 "shard_unavailable",
                 Severity::Critical,

@@ -133,7 +133,7 @@ async fn add_replication(call: &mut Call, nodes: &mut [Value]) {
     let (members, leaders) = (call.admin.nodes_with_progress().await, call.admin.leaders());
     for node in nodes {
         let Some(member) = members.iter().find(|member| member["name"] == node["name"]) else { continue };
-        for field in ["leads_metadata", "durable_shards_led", "replication_lag", "has_all_data"] {
+        for field in ["leads_metadata", "standby", "durable_shards_led", "replication_lag", "has_all_data"] {
             node[field] = member[field].clone();
         }
         node["is_serving_node"] = member["is_self"].clone();

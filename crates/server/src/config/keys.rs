@@ -78,6 +78,8 @@ const LOST_AFTER_MS: std::ops::RangeInclusive<u64> = 1000..=86_400_000;
 
 /// Most nodes whose majority decides about a message: what a group of the log can have.
 const MAX_REPLICAS: u64 = broker::MAX_MEMBERS as u64;
+/// The lowest `message_log.max_write_rate`. With less, the writes of an election would take longer than its timeout.
+const MIN_WRITE_RATE: u64 = 1 << 20;
 /// Every cluster begins with twelve shards, and their number never shrinks.
 const SHARDS: std::ops::RangeInclusive<u64> = 12..=broker::topology::ShardId::MAX_COUNT as u64;
 /// The downtime after which a node's replicas are rebuilt, in milliseconds. A year means in effect never.
@@ -399,6 +401,12 @@ impl Draft {
             }
             ["classic_queue", "deliver_before_sync"] => config.deliver_before_sync = boolean(value)?,
             ["message_log", "direct_io"] => config.log_direct_io = boolean(value)?,
+            ["message_log", "max_write_rate"] => {
+                config.log_write_rate = size(value, 0..=u64::MAX)?;
+                if (1..MIN_WRITE_RATE).contains(&config.log_write_rate) {
+                    return Err(format!("expected 0, or at least {MIN_WRITE_RATE} bytes per second"));
+                }
+            }
             ["message_log", "sync_delay"] => {
                 let milliseconds = integer(value, "a number of milliseconds", 0..=MAX_SYNC_DELAY_MS)?;
                 config.sync_delay = Duration::from_millis(milliseconds);

@@ -32,7 +32,8 @@ const KEYS: &str = "
     loopback_users loopback_users.* management.** management.load_definitions management.path_prefix management.tcp.ip management.tcp.port
     management_agent.** max_channels_per_connection max_connections max_message_size memory_monitor_interval message_interceptors.**
     catch_up.max_rate scrub.interval scrub.max_rate
-    message_log.budget message_log.direct_io message_log.file_size message_log.sync_delay message_store_shutdown_timeout metadata_store.** mirroring_flow_control
+    message_log.budget message_log.direct_io message_log.file_size message_log.max_write_rate
+    message_log.sync_delay message_store_shutdown_timeout metadata_store.** mirroring_flow_control
     mirroring_sync_batch_size mirroring_sync_max_throughput mnesia_table_loading_retry_limit mnesia_table_loading_retry_timeout motd_file mqtt.**
     msg_store_credit_disc_bound.** msg_store_file_size_limit msg_store_index_module net_ticktime node_tags.* num_acceptors.ssl num_acceptors.tcp
     password_hashing_module peer_discovery.** prevent_startup_if_node_was_reset product.name product.version prometheus.** prometheus.tcp.port

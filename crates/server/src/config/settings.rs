@@ -141,6 +141,8 @@ pub(crate) struct Config {
     pub integrity: IntegritySettings,
     /// Every sync of a file takes so much longer, to see how a node does on a slow device.
     pub sync_delay: Duration,
+    /// `message_log.max_write_rate`, in bytes per second. 0 means unlimited.
+    pub log_write_rate: u64,
     /// `message_log.direct_io`.
     pub log_direct_io: bool,
     /// `classic_queue.deliver_before_sync`: the default for queues without the policy key or argument.
@@ -665,6 +667,7 @@ impl Default for Config {
             log_budget_bytes: 16 << 30,
             integrity: IntegritySettings::default(),
             sync_delay: Duration::ZERO,
+            log_write_rate: 0,
             log_direct_io: true,
             deliver_before_sync: false,
             total_memory_bytes: None,

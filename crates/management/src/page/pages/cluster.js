@@ -1,9 +1,9 @@
-/** The cluster: its nodes with their leaders and replication lag, its name, and cluster-wide actions. */
+/** The cluster: its nodes with their leaders and replication lag, its shards, its name, and cluster-wide actions. */
 
 import { ask, get } from '../api.js';
 import { h } from '../dom.js';
 import { form } from '../form.js';
-import { count, nodeVersion } from '../format.js';
+import { bytes, count, nodeVersion } from '../format.js';
 import { say } from '../notices.js';
 import { attempt, button, countCell, panel, state, tag } from '../parts.js';
 import { to } from '../router.js';
@@ -31,18 +31,49 @@ const NODES = [
     label: 'Roles',
     width: 19,
     from: 72,
-    cell: (node) => [node.leads_metadata && tag('metadata leader'), node.is_serving_node && tag('serves this page')],
+    cell: (node) => [
+      node.leads_metadata && tag('metadata leader'),
+      node.standby && tag('standby'),
+      node.is_serving_node && tag('serves this page'),
+    ],
   },
 ];
 
+/** @param {any} shard */
+function shardState({ leader, replicas, target }) {
+  if (!leader) return state('no leader', 'warning');
+  return replicas.join() === target.join() ? state('in place', 'good') : state('moving', 'quiet');
+}
+
+/** @param {string[]} names */
+const nodeList = (names) => h('span', { title: names.join(', ') }, names.join(', '));
+
+/** @type {import('../table.js').Column[]} */
+const SHARDS = [
+  { label: 'Shard', sort: 'shard', width: 5, isNumber: true, cell: ({ shard }) => String(shard) },
+  { label: 'State', width: 7, cell: shardState },
+  { label: 'Leader', width: 10, from: 52, cell: ({ leader }) => nodeList(leader ? [leader] : []) },
+  { label: 'Replicas', cell: ({ replicas }) => nodeList(replicas) },
+  { label: 'Voters', from: 72, cell: ({ voters }) => nodeList(voters) },
+  { label: 'Target', from: 58, cell: ({ target }) => nodeList(target) },
+  { label: 'Queues', sort: 'queues', width: 6, isNumber: true, cell: ({ queues }) => count(queues) },
+  { label: 'Size', sort: 'bytes', width: 6, from: 52, isNumber: true, cell: (shard) => bytes(shard.bytes) },
+];
+
 /** @param {any} cluster @param {Screen} screen */
-const view = ({ name, nodes, config }, screen) => [
+const view = ({ name, nodes, shards, config }, screen) => [
   h('h1', { tabindex: -1 }, `Cluster ${name}`),
   nodes &&
     panel(
       'Nodes',
       table({ label: 'Nodes', columns: NODES, rows: nodes, key: (/** @type {any} */ node) => node.name, empty: 'No nodes' }),
       h('p', null, h('small', null, 'Lag is the number of committed log entries that a node has not stored yet.')),
+    ),
+  nodes?.length > 1 &&
+    panel(
+      'Shards',
+      table({ label: 'Shards', columns: SHARDS, rows: shards, key: (/** @type {any} */ it) => String(it.shard), empty: 'No shards' }),
+      h('p', null, h('small', null, 'Each shard stores a share of the durable queues. It moves until its replicas equal its target.')),
     ),
   panel(
     'Name',
@@ -86,13 +117,14 @@ const view = ({ name, nodes, config }, screen) => [
 
 /** @param {Screen} screen */
 async function load({ isAdministrator, isMonitor, signal, state }) {
-  const [cluster, nodes, config] = await Promise.all([
+  const [cluster, nodes, shards, config] = await Promise.all([
     get(['cluster-name'], {}, signal),
     isMonitor ? get(['nodes'], {}, signal) : undefined,
+    isMonitor ? get(['shards'], {}, signal) : undefined,
     isAdministrator ? (state.config ?? get(['config', 'effective'], {}, signal)) : undefined,
   ]);
   state.config = config;
-  return { ...cluster, nodes, config };
+  return { ...cluster, nodes, shards, config };
 }
 
 /** @type {import('../screen.js').Page} */
