@@ -388,3 +388,15 @@ fn an_import_sets_no_limit_whose_exemption_may_be_the_invalid_policy() {
     assert!(format!("{refused:?}").contains("Correct any invalid policy"), "{refused:?}");
     assert_eq!(c.ready("exempt"), 2);
 }
+
+#[test]
+fn the_limits_of_a_virtual_host_are_exported_as_an_object() {
+    let node = Node::start();
+    let limits = || {
+        let document: serde_json::Value = serde_json::from_str(&node.ctl_ok(&["export_definitions", "-"])).unwrap();
+        document["vhosts"][0]["limits"].clone()
+    };
+    assert_eq!(limits(), json!({}));
+    node.ctl_ok(&["set_vhost_limits", r#"{"max-queues": 3}"#]);
+    assert_eq!(limits(), json!({"max-queues": 3}));
+}

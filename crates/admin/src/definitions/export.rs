@@ -94,12 +94,7 @@ impl Admin {
         if info.protected {
             metadata.insert("protected_from_deletion".to_owned(), true.into());
         }
-        // RabbitMQ has a list of name and value here.
-        let limits = self.vhost_limits(vhost.name()).unwrap_or(Value::Null);
-        let limits: Vec<Value> = limits
-            .as_object()
-            .map(|limits| limits.iter().map(|(name, value)| json!({"name": name, "value": value})).collect())
-            .unwrap_or_default();
+        let limits = self.vhost_limits(vhost.name()).ok().filter(Value::is_object).unwrap_or_else(|| json!({}));
         json!({
             "name": vhost.name(), "description": info.description.as_ref(), "tags": tags,
             "metadata": metadata, "limits": limits,

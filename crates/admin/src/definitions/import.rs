@@ -313,7 +313,7 @@ impl Admin {
         }
         let limits: Item = match item.get("limits") {
             Some(Value::Object(limits)) => limits.clone(),
-            // A list of name and value.
+            // Earlier releases exported a list of names and values.
             Some(Value::Array(limits)) => limits
                 .iter()
                 .filter_map(|limit| Some((limit.get("name")?.as_str()?.to_owned(), limit.get("value")?.clone())))
