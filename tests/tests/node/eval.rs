@@ -331,3 +331,11 @@ fn escape_sequences_and_property_lists_follow_erlang() {
         assert_eq!(node.ctl_fails(&["eval", expression]).0, 64, "{expression}");
     }
 }
+
+#[test]
+fn log_outputs_are_listed_as_handlers() {
+    let node = Node::start_with("log.file = node.log\n");
+    let expression = "[maps:with([id, absent], H) || H <- logger:get_handler_config()].";
+    assert_eq!(node.ctl_ok(&["eval", expression]).trim(), "[#{id => rmq_1_file_1},#{id => rmq_1_stderr}]");
+    assert_eq!(node.ctl_ok(&["eval", "rabbit_alarm:clear_alarm(disk)."]).trim(), "ok");
+}

@@ -6,7 +6,7 @@ use std::pin::Pin;
 
 use broker::admin::Admin;
 
-use super::{Error, Term, environment, links, node, runtime, stdlib, text, topology};
+use super::{Error, Term, environment, links, logger, node, runtime, stdlib, text, topology};
 use crate::node::App;
 
 /// The result of a function that waits. `None` means `badarg`.
@@ -64,7 +64,10 @@ pub(super) fn find(name: &str) -> Option<Function> {
         text::OPERATIONS,
     ];
     (row(&[stdlib::FUNCTIONS, topology::ACCESSORS, runtime::FUNCTIONS, text::FUNCTIONS], name).map(Function::Pure))
-        .or_else(|| row(&[node::FUNCTIONS, environment::FUNCTIONS, topology::FUNCTIONS], name).map(Function::Local))
+        .or_else(|| {
+            row(&[node::FUNCTIONS, environment::FUNCTIONS, topology::FUNCTIONS, logger::FUNCTIONS], name)
+                .map(Function::Local)
+        })
         .or_else(|| row(&operations, name).map(Function::Operation))
 }
 

@@ -8,6 +8,7 @@ mod format;
 mod functions;
 mod interpreter;
 mod links;
+mod logger;
 mod node;
 mod parser;
 mod process;

@@ -111,7 +111,10 @@ pub(super) const FUNCTIONS: &[(&str, Local)] = &[
     }),
     ("rabbit_alarm:get_local_alarms/0", |admin, app, _| Some(Term::List(local_alarm_entries(admin, app)))),
     ("rabbit_alarm:set_alarm/1", |_, app, args| force_alarm(app, args[0].as_tuple()?.first()?, true)),
-    ("rabbit_alarm:clear_alarm/1", |_, app, args| force_alarm(app, &args[0], false)),
+    ("rabbit_alarm:clear_alarm/1", |_, app, args| {
+        // No alarm has an atom as its ID, and RabbitMQ ignores an unknown ID.
+        if args[0].as_atom().is_some() { Some(Term::atom("ok")) } else { force_alarm(app, &args[0], false) }
+    }),
     ("rabbit_disk_monitor:get_disk_free_limit/0", |admin, _, _| {
         Some(Term::from_json(&admin.status()["disk_free_limit"]))
     }),

@@ -87,6 +87,14 @@ pub(super) const FUNCTIONS: &[(&str, Pure)] = &[
         found.map(|(_, value)| value).or(args.get(2)).cloned()
     }),
     ("maps:keys/1", |args| Some(Term::list(pairs(&args[0])?.iter().map(|(key, _)| key.clone())))),
+    ("maps:values/1", |args| Some(Term::list(pairs(&args[0])?.iter().map(|(_, value)| value.clone())))),
+    ("maps:to_list/1", |args| {
+        Some(Term::list(pairs(&args[0])?.iter().map(|(key, value)| Term::Tuple(vec![key.clone(), value.clone()]))))
+    }),
+    ("maps:size/1 map_size/1", |args| Some(Term::count(pairs(&args[0])?.len()))),
+    ("maps:is_key/2", |args| Some(Term::boolean(pairs(&args[1])?.iter().any(|(key, _)| key.is_identical(&args[0]))))),
+    ("maps:with/2", |args| select_keys(&args[0], &args[1], true)),
+    ("maps:without/2", |args| select_keys(&args[0], &args[1], false)),
     ("maps:from_list/1", |args| Some(Term::map(properties(&args[0].as_list()?)?))),
     ("io_lib:format/2", |args| format::format(args).map(Term::Text)),
     ("base64:encode/1", |args| Some(Term::Binary(BASE64_STANDARD.encode(args[0].as_characters()?)))),
@@ -122,6 +130,17 @@ fn find_key(key: &Term, position: &Term, list: &Term) -> Option<Option<Term>> {
 
 fn pairs(map: &Term) -> Option<&[(Term, Term)]> {
     if let Term::Map(pairs) = map { Some(pairs) } else { None }
+}
+
+/// The entries of a map whose keys are in the list, or those whose keys are not.
+fn select_keys(keys: &Term, map: &Term, is_listed: bool) -> Option<Term> {
+    let keys = Term::map(keys.as_list()?.iter().map(|key| (key.clone(), Term::list([]))).collect());
+    let keys = pairs(&keys)?;
+    let has = |key: &Term| {
+        let equal = keys[keys.partition_point(|(other, _)| other.compare(key).is_lt())..].iter();
+        equal.take_while(|(other, _)| other.compare(key).is_eq()).any(|(other, _)| other.is_identical(key))
+    };
+    Some(Term::Map(pairs(map)?.iter().filter(|(key, _)| has(key) == is_listed).cloned().collect()))
 }
 
 /// The pairs of a list that has only pairs.

@@ -37,6 +37,10 @@ async fn expressions_have_erlangs_values() {
         ),
         ("% comment\nmaps:get(a, #{a => 1, a => 2}).", "2"),
         (r#"io:format("~s ~p~n", [rabbit_json:encode([[{a, <<"b">>}]]), "c"])."#, "[{\"a\":\"b\"}] \"c\"\nok"),
+        (
+            "M = #{1 => a, b => c}, [maps:to_list(maps:with([1.0, b], M)), maps:values(maps:without([b], M))].",
+            "[[{b,c}],[a]]",
+        ),
         ("element(1, catch 1 = 2).", "'EXIT'"),
     ] {
         assert_eq!(evaluate(source).await, Ok(expected.to_owned()), "{source}");
