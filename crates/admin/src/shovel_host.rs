@@ -39,6 +39,11 @@ struct ShovelHost(Weak<Administration>);
 impl Administration {
     /// Runs this node's shovels from now on.
     pub fn start_shovels(self: &Arc<Self>) {
+        if !self.node.settings().runs_shovels {
+            tracing::warn!(
+                "shovel.operating_mode is not standard: the shovels that are assigned to this node do not run on any node"
+            );
+        }
         let shovels = Arc::new(Shovels::new(Arc::new(ShovelHost(Arc::downgrade(self)))));
         if self.shovels.set(Arc::clone(&shovels)).is_ok() {
             tokio::spawn(async move { shovels.keep().await });
@@ -255,6 +260,9 @@ impl Host for ShovelHost {
             job: Job::Static(Box::new(shovel.clone())),
             is_here: is_here("", &shovel.name),
         }));
+        if !shared.node.settings().runs_shovels {
+            all.clear();
+        }
         all.extend(shared.federation_links(is_here));
         all
     }

@@ -10,7 +10,7 @@ use crate::cache::Cache;
 use crate::http::{Answer, Http};
 use crate::ldap::{Directory, Entry};
 use crate::oauth2::{Grants, OAuth2};
-use crate::{Attempt, Backend, Identity, Internal, Link, Login, Question, Refusal, Settings, SettingsError};
+use crate::{Attempt, Backend, Identity, Internal, Link, Login, Question, Refusal, Settings, SettingsError, Verdict};
 
 /// What a backend knows of somebody whom it lets in.
 #[derive(Clone, Debug)]
@@ -61,7 +61,7 @@ pub struct Backends {
     directory: Option<Directory>,
     oauth2: Option<OAuth2>,
     logins: Cache<LoginKey, Result<Found, String>>,
-    answers: Cache<QuestionKey, bool>,
+    answers: Cache<QuestionKey, Verdict>,
     /// Makes the keys of logins, and is known to nobody.
     secret: hmac::Key,
 }
@@ -179,7 +179,7 @@ impl Backends {
     ///
     /// # Errors
     /// There is no answer: for the log, and as good as a no.
-    pub async fn ask(&self, identity: &Identity, question: &Question) -> Result<bool, Refusal> {
+    pub async fn ask(&self, identity: &Identity, question: &Question) -> Result<Verdict, Refusal> {
         // Two tokens of one subject can have different scopes, and checking scopes needs no request: tokens bypass the cache.
         let is_cached = identity.is_cached && !matches!(identity.proof, Proof::Token(_));
         let key = is_cached.then(|| {
@@ -195,14 +195,14 @@ impl Backends {
             return Ok(known);
         }
         let answer = match &identity.proof {
-            Proof::Token(grants) => Ok(grants.allow(question)),
-            Proof::Entry(entry) => self.directory().ask(identity, entry, question).await,
+            Proof::Token(grants) => Ok(grants.allow(question).into()),
+            Proof::Entry(entry) => self.directory().ask(identity, entry, question).await.map(Verdict::from),
             Proof::Name => self.http().ask(identity, question).await,
         };
         let answer =
             answer.map_err(|error| Refusal(format!("{} backend is unavailable: {error}", identity.backend)))?;
         if let Some(key) = key {
-            self.answers.put(key, answer, !answer, Instant::now());
+            self.answers.put(key, answer.clone(), answer != Verdict::Allowed, Instant::now());
         }
         Ok(answer)
     }

@@ -8,7 +8,10 @@ use http_client::{Client, Redirects, Request, StatusCode, Uri, header};
 use tls::client::TlsOptions;
 
 use crate::client::new_client;
-use crate::{Attempt, Identity, Question, SettingsError};
+use crate::{Attempt, Identity, Question, SettingsError, Verdict};
+
+/// The longest disclosed reason. The cache stores it, and an AMQP 0-9-1 reply text has at most 255 bytes.
+const MAX_REASON_CHARS: usize = 255;
 
 /// How requests carry what is asked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -37,6 +40,8 @@ pub struct HttpSettings {
     pub request_timeout: Duration,
     /// How long connecting may take. `None`: as long as an answer.
     pub connection_timeout: Option<Duration>,
+    /// Whether clients receive the reason of a denied authorization.
+    pub discloses_reasons: bool,
     /// TLS, for addresses with https.
     pub tls: TlsOptions,
 }
@@ -52,6 +57,7 @@ impl Default for HttpSettings {
             topic_path: path("topic"),
             request_timeout: Duration::from_secs(15),
             connection_timeout: None,
+            discloses_reasons: false,
             tls: TlsOptions::default(),
         }
     }
@@ -116,7 +122,7 @@ impl Http {
     ///
     /// # Errors
     /// As [`Self::log_in`].
-    pub(crate) async fn ask(&self, identity: &Identity, question: &Question) -> Result<bool, String> {
+    pub(crate) async fn ask(&self, identity: &Identity, question: &Question) -> Result<Verdict, String> {
         let mut form = Form::new("username", identity.name.as_bytes());
         let tags = identity.tags.join(" ");
         let path = match question {
@@ -151,12 +157,13 @@ impl Http {
             form.add(if is_topic { "variable_map.client_id" } else { "client_id" }, client_id.as_bytes());
         }
         match self.request(path, form).await? {
-            Answer::Allow(_) => Ok(true),
+            Answer::Allow(_) => Ok(Verdict::Allowed),
             Answer::Deny(reason) => {
-                if let Some(reason) = reason {
+                if let Some(reason) = &reason {
                     tracing::info!(user = identity.name, check = ?question, "HTTP backend denied access: {reason}");
                 }
-                Ok(false)
+                let disclosed = reason.filter(|_| self.settings.discloses_reasons);
+                Ok(Verdict::Denied(disclosed.map(|reason| reason.chars().take(MAX_REASON_CHARS).collect())))
             }
         }
     }

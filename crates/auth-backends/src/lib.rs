@@ -27,7 +27,7 @@ pub use chain::Backends;
 pub use http::{HttpMethod, HttpSettings};
 pub use ldap::{BindAs, Encryption, LdapSettings, MAX_TIMEOUT as MAX_LDAP_TIMEOUT, Query, Text};
 pub use oauth2::{Begun, Grant, IssuerSettings, OAuth2Settings, ResourceServer, SignIn, SignInSettings, Tokens};
-pub use question::{Permission, Question, ResourceKind};
+pub use question::{Permission, Question, ResourceKind, Verdict};
 
 /// Something that knows users.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]

@@ -78,3 +78,18 @@ pub enum Question {
         permission: Permission,
     },
 }
+
+/// A backend's response to a [`Question`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// Access is granted.
+    Allowed,
+    /// Access is denied. The reason is present only if the client may see it.
+    Denied(Option<Box<str>>),
+}
+
+impl From<bool> for Verdict {
+    fn from(is_allowed: bool) -> Self {
+        if is_allowed { Self::Allowed } else { Self::Denied(None) }
+    }
+}

@@ -87,16 +87,24 @@ impl Acceptor {
                 Err(error) => return tracing::error!(%peer, "cannot set up TLS for a client connection: {error}"),
             },
         };
-        let wire = Wire::new(self.node.settings().handshake_timeout);
+        let settings = self.node.settings();
+        let (handshake_timeout, send_timeout) = match protocol {
+            ListenerProtocol::Amqp => (settings.handshake_timeout, settings.amqp_send_timeout),
+            ListenerProtocol::Mqtt => (settings.mqtt.login_timeout, settings.mqtt_send_timeout),
+            ListenerProtocol::Stomp(stomp) => (stomp.login_timeout, settings.stomp_send_timeout),
+        };
+        let mut wire = Wire::new(handshake_timeout);
+        // `tcp_listen_options` does not apply to WebSocket listeners.
+        wire.send_timeout = send_timeout.filter(|_| !matches!(socket, Socket::Pipe(_)));
         match protocol {
             ListenerProtocol::Amqp => self.start(Amqp::AwaitingHeader, wire, socket, peer),
             ListenerProtocol::Mqtt => {
                 let mqtt = Mqtt::new(&self.node, matches!(socket, Socket::Pipe(_)));
-                self.start(mqtt, Wire::new(self.node.settings().mqtt.login_timeout), socket, peer);
+                self.start(mqtt, wire, socket, peer);
             }
             ListenerProtocol::Stomp(settings) => {
                 let stomp = Stomp::new(Arc::clone(settings), matches!(socket, Socket::Pipe(_)));
-                self.start(stomp, Wire::new(settings.login_timeout), socket, peer);
+                self.start(stomp, wire, socket, peer);
             }
         }
     }

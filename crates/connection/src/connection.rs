@@ -23,6 +23,8 @@ pub(crate) struct Connection<P> {
     protocol: P,
     last_read: Instant,
     last_write: Instant,
+    /// When the send timeout expires. It is set while the socket accepts no output.
+    send_deadline: Option<Instant>,
     /// The client has been silent for a while. It is read despite a full outbox, to find out whether it is alive.
     is_probing: bool,
     /// The client has timed out, so its remaining output is dropped.
@@ -46,6 +48,7 @@ impl<P: Protocol> Connection<P> {
             protocol,
             last_read,
             last_write,
+            send_deadline: None,
             is_probing: false,
             is_timed_out: false,
             write_failed_at: None,
@@ -235,7 +238,7 @@ impl<P: Protocol> Connection<P> {
     /// The socket has taken this many bytes of the outbox.
     pub(crate) fn written(&mut self, bytes: usize) {
         self.wire.outbox.advance(bytes);
-        self.last_write = self.session.now();
+        (self.last_write, self.send_deadline) = (self.session.now(), None);
         self.session.written(bytes, self.wire.outbox.len());
         self.take_outputs();
         self.wire.outbox.shrink();
@@ -243,6 +246,13 @@ impl<P: Protocol> Connection<P> {
         if self.spooled.is_some() {
             self.refill_outbox();
             self.spooled.take_if(|spooled| spooled.is_empty());
+        }
+    }
+
+    /// The socket accepts no more output for now. This starts the send timeout.
+    pub(crate) fn write_blocked(&mut self) {
+        if let Some(timeout) = self.wire.send_timeout {
+            self.send_deadline.get_or_insert(self.session.now() + timeout);
         }
     }
 
@@ -316,10 +326,15 @@ impl<P: Protocol> Connection<P> {
             Phase::Running => {
                 let intervals = [self.wire.idle_timeout / 8, self.wire.heartbeat_interval / 2];
                 let check = intervals.into_iter().filter(|interval| !interval.is_zero()).min();
-                [check.map(|interval| self.session.now() + interval), self.session.next_tick(), self.deadlock_at()]
-                    .into_iter()
-                    .flatten()
-                    .min()
+                [
+                    check.map(|interval| self.session.now() + interval),
+                    self.session.next_tick(),
+                    self.deadlock_at(),
+                    self.send_deadline,
+                ]
+                .into_iter()
+                .flatten()
+                .min()
             }
             Phase::Closing { until } | Phase::Lingering { until } => Some(until),
             Phase::Gone => Some(self.last_write + CLOSE_TIMEOUT),
@@ -341,6 +356,11 @@ impl<P: Protocol> Connection<P> {
         match self.wire.phase {
             Phase::Handshake if now >= self.session.created_at() + self.wire.handshake_timeout => {
                 self.time_out(Timeout::Handshake);
+            }
+            Phase::Running if self.send_deadline.is_some_and(|at| at <= now) => {
+                tracing::warn!(connection = %self.session.log_name(), "send timeout: the client does not read; closing the connection");
+                self.hang_up();
+                self.is_timed_out = true;
             }
             Phase::Running => self.check_heartbeats(now),
             Phase::Closing { until } | Phase::Lingering { until } if now >= until => self.time_out(Timeout::Close),

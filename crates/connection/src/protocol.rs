@@ -128,6 +128,8 @@ pub(crate) struct Wire {
     pub(crate) idle_timeout: Duration,
     /// How long the server may be silent before it sends a heartbeat. Zero disables heartbeats.
     pub(crate) heartbeat_interval: Duration,
+    /// How long the socket may accept no output.
+    pub(crate) send_timeout: Option<Duration>,
 }
 
 impl Wire {
@@ -140,6 +142,7 @@ impl Wire {
             timeout_after_tls: None,
             idle_timeout,
             heartbeat_interval,
+            send_timeout: None,
         }
     }
 

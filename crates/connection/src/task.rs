@@ -487,7 +487,10 @@ impl<P: Protocol> ConnectionTask<P> {
                     any = true;
                 }
                 Poll::Ready(Err(error)) => return Err(error),
-                Poll::Pending => break,
+                Poll::Pending => {
+                    self.connection.write_blocked();
+                    break;
+                }
             }
         }
         // TLS has output of its own, such as its handshake, and may hold records for which the socket had no room.

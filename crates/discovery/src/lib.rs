@@ -1,4 +1,4 @@
-//! Peer discovery through DNS, Consul and etcd.
+//! Peer discovery through DNS, Consul, etcd and the AWS APIs.
 //!
 //! A [`Registry`] is a discovery backend. With Consul and etcd, a node registers itself and keeps renewing the
 //! registration, using the same names and data as RabbitMQ.
@@ -6,6 +6,7 @@
 //! All nodes see the same list in registration order, so a new cluster has exactly one first node. A lock prevents two
 //! nodes from deciding concurrently. The caller decides whether to join a cluster or create one.
 
+mod aws;
 mod consul;
 mod dns;
 mod etcd;
@@ -14,6 +15,7 @@ mod http;
 
 use std::time::Duration;
 
+pub use aws::{AwsCredentials, AwsSettings};
 pub use consul::{ConsulSettings, ServiceAddress};
 pub use dns::{DnsSettings, is_no_such_name};
 pub use etcd::EtcdSettings;
@@ -27,6 +29,8 @@ pub enum Settings {
     Consul(ConsulSettings),
     /// Keys in etcd.
     Etcd(EtcdSettings),
+    /// EC2 instances.
+    Aws(AwsSettings),
 }
 
 /// The node that looks for others.
@@ -106,6 +110,7 @@ enum Backend {
     Dns(dns::Dns),
     Consul(Box<consul::Consul>),
     Etcd(Box<etcd::Etcd>),
+    Aws(Box<aws::Aws>),
 }
 
 /// No other node decides anything while it is held. It ends by itself with its holder.
@@ -123,6 +128,7 @@ impl Registry {
             Settings::Dns(settings) => Backend::Dns(dns::Dns::new(settings.clone(), &own)),
             Settings::Consul(settings) => Backend::Consul(Box::new(consul::Consul::new(settings.clone(), own)?)),
             Settings::Etcd(settings) => Backend::Etcd(Box::new(etcd::Etcd::new(settings.clone(), own)?)),
+            Settings::Aws(settings) => Backend::Aws(Box::new(aws::Aws::new(settings.clone(), own)?)),
         };
         Ok(Self { backend, registers: true })
     }
@@ -142,7 +148,7 @@ impl Registry {
     /// Whether this node registers itself with the backend.
     #[must_use]
     pub fn takes_registrations(&self) -> bool {
-        self.registers && self.has_node_names()
+        self.registers && matches!(self.backend, Backend::Consul(_) | Backend::Etcd(_))
     }
 
     /// Waits until no other node decides anything.
@@ -151,7 +157,7 @@ impl Registry {
     /// The registry's, and [`Error::Locked`].
     pub async fn lock(&self) -> Result<Lock, Error> {
         Ok(Lock(match &self.backend {
-            Backend::Dns(_) => None,
+            Backend::Dns(_) | Backend::Aws(_) => None,
             Backend::Consul(consul) => Some(consul.lock().await?),
             Backend::Etcd(etcd) => Some(etcd.lock().await?),
         }))
@@ -161,7 +167,7 @@ impl Registry {
     pub async fn unlock(&self, lock: Lock) {
         let Some(id) = lock.0 else { return };
         let ended = match &self.backend {
-            Backend::Dns(_) => Ok(()),
+            Backend::Dns(_) | Backend::Aws(_) => Ok(()),
             Backend::Consul(consul) => consul.unlock(&id).await,
             Backend::Etcd(etcd) => etcd.unlock(&id).await,
         };
@@ -177,7 +183,7 @@ impl Registry {
     pub async fn register(&self, is_member: bool) -> Result<(), Error> {
         match &self.backend {
             _ if !self.registers => Ok(()),
-            Backend::Dns(_) => Ok(()),
+            Backend::Dns(_) | Backend::Aws(_) => Ok(()),
             Backend::Consul(consul) => consul.register(is_member).await,
             Backend::Etcd(etcd) => etcd.register(is_member).await,
         }
@@ -190,6 +196,7 @@ impl Registry {
     pub async fn nodes(&self) -> Result<Vec<Peer>, Error> {
         match &self.backend {
             Backend::Dns(dns) => dns.nodes().await,
+            Backend::Aws(aws) => aws.nodes().await,
             Backend::Consul(consul) => consul.nodes().await,
             Backend::Etcd(etcd) => etcd.nodes().await,
         }
@@ -201,7 +208,7 @@ impl Registry {
     /// The registry's.
     pub async fn keep(&self) -> Result<(), Error> {
         match &self.backend {
-            Backend::Dns(_) => Ok(()),
+            Backend::Dns(_) | Backend::Aws(_) => Ok(()),
             Backend::Consul(consul) => consul.keep().await,
             Backend::Etcd(etcd) => etcd.keep().await,
         }
@@ -212,7 +219,7 @@ impl Registry {
     pub fn keep_interval(&self) -> Option<Duration> {
         match &self.backend {
             _ if !self.registers => None,
-            Backend::Dns(_) => None,
+            Backend::Dns(_) | Backend::Aws(_) => None,
             Backend::Consul(consul) => consul.keep_interval(),
             Backend::Etcd(etcd) => Some(etcd.keep_interval()),
         }
@@ -225,7 +232,7 @@ impl Registry {
     pub async fn unregister(&self) -> Result<(), Error> {
         match &self.backend {
             _ if !self.registers => Ok(()),
-            Backend::Dns(_) => Ok(()),
+            Backend::Dns(_) | Backend::Aws(_) => Ok(()),
             Backend::Consul(consul) => consul.unregister().await,
             Backend::Etcd(etcd) => etcd.unregister().await,
         }

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering}
 use std::sync::{Arc, OnceLock, Weak};
 
 use amqp::Exception;
-use auth_backends::{Question, Refusal};
+use auth_backends::{Question, Refusal, Verdict};
 use bytes::Bytes;
 use metadata::events::COMMAND_LINE_USER;
 use metadata::{Applied, Shown, ShownSizes};
@@ -63,7 +63,7 @@ pub enum Event {
     /// The user may no longer read from a consumer's queue.
     Forbidden { consumer: u32 },
     /// The backend has answered an authorization request.
-    Answer(Box<(Question, Result<bool, Refusal>)>),
+    Answer(Box<(Question, Result<Verdict, Refusal>)>),
     /// A listing requests the channels and consumers.
     Describe(oneshot::Sender<Description>),
 }

@@ -5,7 +5,6 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use axum::body::{Body, HttpBody as _};
 use axum::http::StatusCode;
@@ -15,6 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
+use crate::HttpLimits;
 use crate::failure::Failure;
 
 /// Largest body of a request without authentication, and largest body that needs no reservation. It fits a login form or two OAuth 2 tokens.
@@ -23,10 +23,6 @@ const SMALL_BODY_BYTES: usize = 64 * 1024;
 const USER_BUDGET_BYTES: usize = 32 << 20;
 /// Large bodies of all users that are in memory at a time.
 const NODE_BUDGET_BYTES: usize = 256 << 20;
-/// Longest time for a whole body, including the wait for its reservation.
-const BODY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Longest pause within a body. A stalled upload releases its reservation after this time.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Memory that the structure of a parsed JSON body may take. This is about 200,000 values or 25,000 objects.
 pub(crate) const MAX_JSON_STRUCTURE_BYTES: usize = 20 << 20;
@@ -61,6 +57,7 @@ impl Budgets {
         mut body: Body,
         user: Option<&str>,
         max: usize,
+        limits: HttpLimits,
     ) -> Result<(Bytes, Reservation), Failure> {
         let too_large = || Failure::bad_request("Exceeded HTTP request body size limit");
         let late = |_| Failure::silent(StatusCode::REQUEST_TIMEOUT);
@@ -69,7 +66,7 @@ impl Budgets {
         let announced = announced.ok().filter(|bytes| *bytes <= max).ok_or_else(too_large)?;
         let receive = async {
             let (mut whole, mut reservation) = (BytesMut::new(), Reservation::default());
-            while let Some(frame) = timeout(IDLE_TIMEOUT, body.frame()).await.map_err(late)? {
+            while let Some(frame) = timeout(limits.body_pause(), body.frame()).await.map_err(late)? {
                 let frame = frame.map_err(|_| Failure::silent(StatusCode::BAD_REQUEST))?;
                 let Some(data) = frame.data_ref() else { continue };
                 let length = whole.len() + data.len();
@@ -84,7 +81,7 @@ impl Budgets {
             }
             Ok((whole.freeze(), reservation))
         };
-        timeout(BODY_TIMEOUT, receive).await.map_err(late)?
+        timeout(limits.request_duration(), receive).await.map_err(late)?
     }
 
     async fn reserve(&self, user: &str, bytes: usize) -> Reservation {
@@ -135,6 +132,8 @@ pub(crate) fn check_json_structure(json: &[u8], max_bytes: usize) -> Result<(), 
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]
@@ -148,7 +147,8 @@ mod tests {
     async fn a_user_that_exhausts_its_budget_delays_only_its_own_large_bodies() {
         let budgets = Budgets::new();
         let held = budgets.reserve("slow", USER_BUDGET_BYTES).await;
-        let read = |user, bytes| budgets.read(Body::from(vec![0; bytes]), Some(user), usize::MAX);
+        let read =
+            |user, bytes| budgets.read(Body::from(vec![0; bytes]), Some(user), usize::MAX, HttpLimits::default());
         assert!(read("slow", SMALL_BODY_BYTES).await.is_ok());
         assert!(read("other", SMALL_BODY_BYTES + 1).await.is_ok());
         let mut waiting = std::pin::pin!(read("slow", SMALL_BODY_BYTES + 1));

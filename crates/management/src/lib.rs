@@ -133,6 +133,10 @@ pub struct HttpListener {
 pub struct HttpLimits {
     /// How long a client may take to send the head of its next request. `None`: one minute.
     pub request_timeout: Option<Duration>,
+    /// Replaces the default of [`Self::body_pause`].
+    pub idle_timeout: Option<Duration>,
+    /// Raises [`Self::request_duration`].
+    pub inactivity_timeout: Option<Duration>,
     /// The number of requests after which the connection closes.
     pub max_requests: Option<std::num::NonZero<u64>>,
     /// The number of concurrent connections. It can only lower the limit of the service.
@@ -141,6 +145,23 @@ pub struct HttpLimits {
     pub compresses: Option<bool>,
     /// The length of the accept queue. The owner of the socket applies it.
     pub backlog: Option<i32>,
+}
+
+impl HttpLimits {
+    const DEFAULT_BODY_PAUSE: Duration = Duration::from_secs(10);
+    const DEFAULT_REQUEST_DURATION: Duration = Duration::from_secs(60);
+
+    /// The longest pause within a request body. A stalled upload releases its memory reservation after this time.
+    #[must_use]
+    pub fn body_pause(&self) -> Duration {
+        self.idle_timeout.unwrap_or(Self::DEFAULT_BODY_PAUSE)
+    }
+
+    /// The longest time for a request body, including the wait for its reservation. The last request of a connection also has this time.
+    #[must_use]
+    pub fn request_duration(&self) -> Duration {
+        self.inactivity_timeout.unwrap_or(Self::DEFAULT_REQUEST_DURATION).max(self.body_pause())
+    }
 }
 
 /// What the API says of the process around the broker.

@@ -20,6 +20,7 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use topology::auth::User;
 
+use crate::HttpLimits;
 use crate::access::Role;
 use crate::access_log::LoggedUser;
 use crate::bert;
@@ -151,6 +152,7 @@ async fn call(
 ) -> Result<(Call, Reservation), Refused> {
     let peer = request.extensions().get::<Peer>().map(|peer| peer.0);
     let peer = peer.ok_or_else(|| Failure::silent(StatusCode::BAD_REQUEST))?;
+    let limits = request.extensions().get::<HttpLimits>().copied().unwrap_or_default();
     let (head, body) = request.into_parts();
     let mut call = Call {
         site: Arc::clone(site),
@@ -198,7 +200,8 @@ async fn call(
         return Ok((call, Reservation::default()));
     }
     let user = call.user.as_deref();
-    let (body, reservation) = site.bodies.read(body, user.map(User::name), site.settings.max_body_bytes).await?;
+    let (body, reservation) =
+        site.bodies.read(body, user.map(User::name), site.settings.max_body_bytes, limits).await?;
     // The token may have expired while the body arrived.
     if user.and_then(User::expires_at).is_some_and(|at| at <= SystemTime::now()) {
         return Err(Failure::not_authorized().into());

@@ -26,7 +26,7 @@ use crate::resources::nodes;
 use crate::rest::Peer;
 use crate::samples::Keeper;
 use crate::slots::Slots;
-use crate::{Facts, HttpListener, Settings, access_log, routes, sampler};
+use crate::{Facts, HttpLimits, HttpListener, Settings, access_log, routes, sampler};
 
 /// How long a client may take to send the head of a request, or to begin the next one.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(60);
@@ -36,8 +36,6 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_HEAD_BYTES: usize = 64 * 1024;
 /// A connection ends after this time, between two requests: nobody keeps its place for ever.
 const CONNECTION_LIFE: Duration = Duration::from_secs(600);
-/// How long the last request may take then: one who does not read the answer is not waited for any longer.
-const LAST_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long input is discarded after the last response: enough to receive a body of the default maximum size at 20 Mbit/s.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after a failed accept: out of file descriptors, the next one would fail at once, too.
@@ -122,7 +120,6 @@ pub(crate) async fn let_in_all(
 
 async fn let_in(listener: HttpListener, router: Router, slots: Arc<Slots>) {
     let HttpListener { socket: listener, tls, limits, access_log } = listener;
-    let head_timeout = limits.request_timeout.unwrap_or(HEAD_TIMEOUT);
     let router = TowerToHyperService::new(router);
     let mut connections = JoinSet::new();
     loop {
@@ -148,6 +145,7 @@ async fn let_in(listener: HttpListener, router: Router, slots: Arc<Slots>) {
         let service = service_fn(move |mut request: Request<Incoming>| {
             slot.touch();
             request.extensions_mut().insert(peer);
+            request.extensions_mut().insert(limits);
             request.extensions_mut().insert(Arc::clone(&slot));
             let entry = access_log.map(|log| access_log::Entry::begin(log, peer.0, &mut request));
             let number = requests.fetch_add(1, Ordering::Relaxed) + 1;
@@ -164,9 +162,9 @@ async fn let_in(listener: HttpListener, router: Router, slots: Arc<Slots>) {
             }
         });
         let serving = async move {
-            let Some(tls) = tls else { return serve_one(socket, service, head_timeout).await };
+            let Some(tls) = tls else { return serve_one(socket, service, limits).await };
             match tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(socket)).await {
-                Ok(Ok(socket)) => serve_one(socket, service, head_timeout).await,
+                Ok(Ok(socket)) => serve_one(socket, service, limits).await,
                 Ok(Err(error)) => tracing::warn!(peer = %client, "TLS handshake failed on an HTTP connection: {error}"),
                 Err(_) => tracing::warn!(peer = %client, "TLS handshake timed out; closing the HTTP connection"),
             }
@@ -183,12 +181,13 @@ async fn let_in(listener: HttpListener, router: Router, slots: Arc<Slots>) {
     }
 }
 
-async fn serve_one<T, S>(mut socket: T, service: S, head_timeout: Duration)
+async fn serve_one<T, S>(mut socket: T, service: S, limits: HttpLimits)
 where
     T: AsyncRead + AsyncWrite + Unpin + Send,
     S: hyper::service::Service<Request<Incoming>, Response = axum::response::Response>,
     S::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
+    let head_timeout = limits.request_timeout.unwrap_or(HEAD_TIMEOUT);
     let mut builder = http1::Builder::new();
     builder.timer(TokioTimer::new()).header_read_timeout(head_timeout).max_buf_size(MAX_HEAD_BYTES);
     {
@@ -196,7 +195,7 @@ where
         let served = tokio::time::timeout(CONNECTION_LIFE, connection.as_mut()).await;
         if served.is_err() {
             connection.as_mut().graceful_shutdown();
-            let _ = tokio::time::timeout(LAST_REQUEST_TIMEOUT, connection).await;
+            let _ = tokio::time::timeout(limits.request_duration(), connection).await;
         }
     }
     // Closing a socket with unread input resets the connection, and a client that is still sending a refused body would lose the response.

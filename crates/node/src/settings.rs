@@ -44,10 +44,12 @@ pub struct Interceptors {
     pub timestamp: Option<bool>,
     /// The `x-routed-by` header.
     pub routing_node: Option<bool>,
+    /// Whether deliveries get the `x-opt-rabbitmq-sent-time` header.
+    pub sent_time: bool,
 }
 
 impl Interceptors {
-    /// Whether no interceptor is enabled.
+    /// Whether no interceptor applies to published messages.
     #[must_use]
     #[inline]
     pub fn is_empty(self) -> bool {
@@ -105,6 +107,14 @@ pub struct Settings {
     pub restrictions: crate::Restrictions,
     /// The default of `src-predeclared` and `dest-predeclared` for dynamic shovels.
     pub shovels_predeclared: bool,
+    /// Whether the node runs the static and dynamic shovels that are assigned to it.
+    pub runs_shovels: bool,
+    /// How long the socket of an AMQP connection may accept no output before the connection closes.
+    pub amqp_send_timeout: Option<Duration>,
+    /// The same for MQTT.
+    pub mqtt_send_timeout: Option<Duration>,
+    /// The same for STOMP.
+    pub stomp_send_timeout: Option<Duration>,
     /// The default TLS options of shovels and federation links.
     pub link_tls: shovel::TlsDefaults,
     /// The virtual host and the format of events.
@@ -215,6 +225,10 @@ impl Default for Settings {
             limits: Limits::default(),
             restrictions: crate::Restrictions::default(),
             shovels_predeclared: false,
+            runs_shovels: true,
+            amqp_send_timeout: None,
+            mqtt_send_timeout: None,
+            stomp_send_timeout: None,
             link_tls: shovel::TlsDefaults::default(),
             event_exchange: EventExchange::default(),
             reverse_dns_lookups: false,

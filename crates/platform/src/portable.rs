@@ -4,6 +4,7 @@
 use std::fs::File;
 use std::io::{self, IoSlice};
 use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -22,6 +23,12 @@ const OPEN_MAX: u64 = 10_240;
 /// None on this system.
 pub fn write_uncached(_file: &File, _bytes: &[u8], _offset: u64) -> io::Result<bool> {
     Ok(false)
+}
+
+/// Identifies the file system that contains an existing path.
+#[must_use]
+pub fn mount_id(path: &Path) -> Option<u64> {
+    path.metadata().ok().map(|metadata| metadata.dev())
 }
 
 /// Fails, because there is no `O_DIRECT`.

@@ -272,6 +272,11 @@ async fn clean_up(registry: Arc<Registry>, cleanup: Cleanup, broker: Weak<Broker
                 continue;
             }
         };
+        // If the backend has another name for this node, or none, the absence of a member's name proves nothing.
+        if registered.iter().all(|peer| peer.name != broker.settings().node_name) {
+            tracing::warn!("peer discovery: node cleanup skipped: the backend does not list this node by its name");
+            continue;
+        }
         let gone = away.into_iter().filter(|name| registered.iter().all(|peer| peer.name != *name)).collect();
         let before = std::mem::replace(&mut missed, gone);
         for name in before.intersection(&missed) {

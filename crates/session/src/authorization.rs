@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use amqp::MethodId;
-use auth_backends::{Backends, Identity, Question, ResourceKind};
+use auth_backends::{Backends, Identity, Question, ResourceKind, Verdict};
 use node::Node;
 use tokio::task::JoinSet;
 use topology::auth::{Access, Permission, Resource, User};
@@ -66,8 +66,8 @@ pub fn decide(node: &Node, user: &User, vhost: &str, access: Access<'_>) -> Deci
 ///
 /// # Errors
 /// The backend is unavailable.
-pub async fn ask(user: &User, question: &Question) -> Result<bool, auth_backends::Refusal> {
-    let Some(authority) = Authority::of(user) else { return Ok(false) };
+pub async fn ask(user: &User, question: &Question) -> Result<Verdict, auth_backends::Refusal> {
+    let Some(authority) = Authority::of(user) else { return Ok(Verdict::Denied(None)) };
     authority.backends.ask(&authority.identity, question).await
 }
 
@@ -76,15 +76,20 @@ pub async fn ask(user: &User, question: &Question) -> Result<bool, auth_backends
 /// # Errors
 /// Access is refused.
 pub async fn authorize(node: &Node, user: &User, vhost: &str, access: Access<'_>) -> Result<(), Refusal> {
-    let is_allowed = match decide(node, user, vhost, access) {
-        Decision::Allowed => true,
-        Decision::Refused => false,
+    let verdict = match decide(node, user, vhost, access) {
+        Decision::Allowed => Verdict::Allowed,
+        Decision::Refused => Verdict::Denied(None),
         Decision::Ask(question) => ask(user, &question).await.unwrap_or_else(|refusal| {
             tracing::error!(user = user.name(), check = ?question, "authorization check failed: {refusal}; access refused");
-            false
+            Verdict::Denied(None)
         }),
     };
-    if is_allowed { Ok(()) } else { Err(denied(user, vhost, access, MethodId::NONE)) }
+    match verdict {
+        Verdict::Allowed => Ok(()),
+        Verdict::Denied(reason) => {
+            Err(denied(user, vhost, access, MethodId::NONE).with_backend_reason(reason.as_deref()))
+        }
+    }
 }
 
 pub(crate) fn denied(user: &User, vhost: &str, access: Access<'_>, operation: MethodId) -> Refusal {

@@ -62,6 +62,14 @@ impl Refusal {
         Self { kind, is_unverified: false, exception: Box::new(exception) }
     }
 
+    /// Appends the reason that the HTTP backend discloses, in RabbitMQ's wording.
+    pub(crate) fn with_backend_reason(mut self, reason: Option<&str>) -> Self {
+        if let Some(reason) = reason {
+            self.exception.text.extend([" by backend rabbit_auth_backend_http: ", reason]);
+        }
+        self
+    }
+
     pub(crate) fn with_unverified(self, is_unverified: bool) -> Self {
         Self { is_unverified, ..self }
     }

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use amqp::MethodId;
-use auth_backends::Question;
+use auth_backends::{Question, Verdict};
 use rustc_hash::FxHashMap;
 use topology::ExchangeKind;
 use topology::auth::{Access, Permission, Resource, User};
 
 use crate::authorization::{Decision, decide, denied, question, time_to_expiry};
 use crate::context::Context;
-use crate::error::{Result, Wait};
+use crate::error::{Refusal, Result, Wait};
 
 /// How long a backend's permission is cached, so that it is not asked for every message. If the backend is down after that, the
 /// permission still applies: a publisher must not depend on two servers.
@@ -26,7 +26,7 @@ struct Cache {
     /// Granted permissions, with their expiry.
     granted: FxHashMap<Question, Instant>,
     /// All decisions for the current request, however many it needs. `None`: the backend failed.
-    of_request: FxHashMap<Question, Option<bool>>,
+    of_request: FxHashMap<Question, Option<Verdict>>,
     /// The envelope of the last permitted publish, with its expiry.
     last_publish: Option<(Vec<u8>, Instant)>,
     /// The generated name of a queue that the backend is being asked about.
@@ -77,7 +77,7 @@ impl Permissions {
         };
         let cached = self.cache.as_ref().and_then(|cache| {
             let is_granted = || cache.granted.get(&question).is_some_and(|until| cx.now < *until).then_some(true);
-            cache.of_request.get(&question).map(|decision| *decision == Some(true)).or_else(is_granted)
+            cache.of_request.get(&question).map(|decision| *decision == Some(Verdict::Allowed)).or_else(is_granted)
         });
         cached.ok_or_else(|| Wait::Backend(Box::new(question)).into())
     }
@@ -86,9 +86,14 @@ impl Permissions {
         if self.is_allowed(cx, vhost, access)? {
             return Ok(());
         }
+        Err(self.refusal(vhost, access, operation).into())
+    }
+
+    fn refusal(&self, vhost: &str, access: Access<'_>, operation: MethodId) -> Refusal {
         let decision = self.cache.as_ref().and_then(|cache| cache.of_request.get(&question(vhost, access)));
+        let reason = if let Some(Some(Verdict::Denied(reason))) = decision { reason.as_deref() } else { None };
         let is_unverified = decision == Some(&None) || time_to_expiry(self.user()).is_some_and(|left| left.is_zero());
-        Err(denied(self.user(), vhost, access, operation).with_unverified(is_unverified).into())
+        denied(self.user(), vhost, access, operation).with_backend_reason(reason).with_unverified(is_unverified)
     }
 
     /// Authorizes an operation on a queue or an exchange.
@@ -110,7 +115,10 @@ impl Permissions {
                 return Ok(());
             }
         }
-        Err(denied(self.user(), vhost, Access::Resource(resource, Permission::Configure), operation).into())
+        Err(self
+            .refusal(vhost, Access::Resource(resource, Permission::Configure), operation)
+            .with_unverified(false)
+            .into())
     }
 
     /// Authorizes a binding. The key of a binding to a topic exchange needs the topic read permission.
@@ -181,16 +189,22 @@ impl Permissions {
     }
 
     /// Records the backend's decision.
-    pub(crate) fn decided(&mut self, cx: &Context, question: Question, answer: Result<bool, auth_backends::Refusal>) {
+    pub(crate) fn decided(
+        &mut self,
+        cx: &Context,
+        question: Question,
+        answer: Result<Verdict, auth_backends::Refusal>,
+    ) {
         let left = time_to_expiry(self.user());
         let cache = self.cache.get_or_insert_default();
         let is_answered = answer.is_ok();
-        let is_allowed = answer.unwrap_or_else(|failure| {
+        let verdict = answer.unwrap_or_else(|failure| {
             let still_applies = cache.granted.contains_key(&question) && left.is_none_or(|left| !left.is_zero());
             let then = if still_applies { "the previously granted permission still applies" } else { "access refused" };
             tracing::error!(connection = cx.log_name(), check = ?question, "authorization check failed: {failure}; {then}");
-            still_applies
+            still_applies.into()
         });
+        let is_allowed = verdict == Verdict::Allowed;
         cache.granted.remove(&question);
         if is_allowed {
             if cache.granted.len() >= MAX_CACHED
@@ -200,7 +214,7 @@ impl Permissions {
             }
             cache.granted.insert(question.clone(), cx.now + left.map_or(CACHE_TTL, |left| left.min(CACHE_TTL)));
         }
-        cache.of_request.insert(question, (is_allowed || is_answered).then_some(is_allowed));
+        cache.of_request.insert(question, (is_allowed || is_answered).then_some(verdict));
     }
 
     /// Forgets the backend's refusals, so that the next request asks again.

@@ -10,7 +10,7 @@ use warrenmq_tests::methods::queue_declare;
 use warrenmq_tests::network::Network;
 use warrenmq_tests::node::Starting;
 use warrenmq_tests::power::skipped;
-use warrenmq_tests::{Node, Setup, Wire, With, eventually};
+use warrenmq_tests::{Node, Setup, WebServer, Wire, With, eventually};
 
 /// Erlang's cookie, as compose files have it.
 const COOKIE: &str = "SWQOKODSQALRPCLNMEQG";
@@ -139,6 +139,81 @@ fn a_node_that_is_named_by_ip_address_waits_until_dns_lists_the_expected_nodes()
     for node in &nodes {
         node.ctl_ok(&["await_online_nodes", "2", "-t", "30"]);
     }
+}
+
+/// A mock of the metadata service and of both AWS APIs. Instance `i-N` has the address `127.0.0.N`. Higher numbers are older.
+/// The group has two pages, and `i-9` is in another group.
+fn aws_response(request: &str) -> Option<String> {
+    let group = |name: &str, ids: &[u8], token: &str| {
+        let member = |id| {
+            format!(
+                "<member><InstanceId>i-{id}</InstanceId><AutoScalingGroupName>{name}</AutoScalingGroupName></member>"
+            )
+        };
+        let (result, members) =
+            ("DescribeAutoScalingInstancesResult", ids.iter().map(member).collect::<Vec<_>>().concat());
+        format!("<R><{result}><AutoScalingInstances>{members}</AutoScalingInstances>{token}</{result}></R>")
+    };
+    let instance = |id: u8| {
+        let fields = format!("<launchTime>{}</launchTime><privateIpAddress>127.0.0.{id}</privateIpAddress>", 9 - id);
+        format!("<item><instancesSet><item><instanceId>i-{id}</instanceId>{fields}</item></instancesSet></item>")
+    };
+    Some(match request.split_once("/latest/") {
+        Some((own, "meta-data/instance-id")) => own.trim_start_matches('/').to_owned(),
+        Some((_, "meta-data/iam/security-credentials/role")) => r#"{"AccessKeyId":"a","SecretAccessKey":"b"}"#.into(),
+        Some(_) => "role".to_owned(),
+        None if request.contains("NextToken=last") => group("other", &[9], ""),
+        None if request.contains("NextToken=a%2Fb") => group("mq", &[4], "<NextToken>last</NextToken>"),
+        None if request.contains("AutoScaling") => group("mq", &[2, 3], "<NextToken>a/b</NextToken>"),
+        None => {
+            let selected = (2..=9).filter(|id| request.contains(&format!("=i-{id}&")));
+            format!("<R><reservationSet>{}</reservationSet></R>", selected.map(instance).collect::<Vec<_>>().concat())
+        }
+    })
+}
+
+/// The node on instance `i-N`. All three endpoints are those of the mock, so the node contacts nothing else.
+fn on_aws(directory: &Path, mock: &WebServer, id: u8, config: &str) -> Setup {
+    let config = format!(
+        "cluster_formation.peer_discovery_backend = aws\ncluster_formation.aws.use_private_ip = true\n\
+         cluster_formation.discovery_retry_interval = 100\n{config}"
+    );
+    let mut setup = setup(directory, &format!("127.0.0.{id}"), &config);
+    for name in ["AWS_ENDPOINT_URL_EC2", "AWS_ENDPOINT_URL_AUTO_SCALING", "AWS_EC2_METADATA_SERVICE_ENDPOINT"] {
+        setup.environment.push((name.into(), format!("http://{}/i-{id}", mock.address).into()));
+    }
+    setup.environment.push(("AWS_ACCESS_KEY_ID".into(), "".into()));
+    setup
+}
+
+#[test]
+fn the_oldest_instance_of_an_auto_scaling_group_creates_the_cluster() {
+    if std::net::TcpListener::bind("127.0.0.2:0").is_err() {
+        return skipped("only one loopback address");
+    }
+    let (directory, mock) = (tempfile::tempdir().expect("a directory"), WebServer::start(aws_response));
+    let port = free_address().port();
+    let starting = [2, 3, 4].map(|id| {
+        let config =
+            format!("cluster_formation.aws.use_autoscaling_group = true\ncluster.listen = 127.0.0.{id}:{port}\n");
+        Starting::begin(on_aws(directory.path(), &mock, id, &config))
+    });
+    let nodes = starting.map(|node| node.end().expect("it starts"));
+    nodes[0].ctl_ok(&["await_online_nodes", "3", "-t", "30"]);
+    assert!(nodes[2].log().contains("found no existing cluster"), "{}", nodes[2].log());
+    assert!(!mock.asked().iter().any(|request| request.contains("=i-9")));
+}
+
+#[test]
+fn a_node_creates_no_cluster_if_aws_lists_no_instance() {
+    let (directory, mock) = (tempfile::tempdir().expect("a directory"), WebServer::start(aws_response));
+    let config = format!(
+        "cluster_formation.aws.instance_tags.role = a b\ncluster_formation.discovery_retry_limit = 1\ncluster.listen = {}\n",
+        free_address()
+    );
+    let Err(refusal) = Node::try_start(on_aws(directory.path(), &mock, 1, &config)) else { panic!("it has started") };
+    assert!(refusal.reason().contains("no matching instance"), "{}", refusal.reason());
+    assert!(mock.asked().iter().any(|request| request.contains("Filter.2.Name=tag%3Arole&Filter.2.Value.1=a%20b")));
 }
 
 /// Nodes on this machine, of which each has an address for the others.

@@ -166,3 +166,23 @@ fn http_api_lets_the_same_users_in() {
     assert_eq!(http.ask("PUT", "/api/queues/%2F/secret", "{}").status, 401);
     assert_eq!(http.by("anna:wrong").ask("GET", "/api/whoami", "").status, 401);
 }
+
+#[test]
+fn a_client_receives_the_reason_of_a_denial_if_disclosure_is_enabled() {
+    let server = WebServer::start(answer);
+    let cached = "auth_http.authorization_failure_disclosure = true\nauth_backends.1 = cache\n\
+                  auth_cache.cached_backend = http\nauth_cache.cache_refusals = true\n";
+    let node = Node::start_with(&config(&server, cached));
+    // The second denial comes from the cache.
+    for _ in 0..2 {
+        let mut client = Wire::open_with(&node, &ANNA);
+        client.send(queue_declare("secret"));
+        let text = client.expect::<channel::Close>().reply_text.to_string();
+        assert!(
+            text.ends_with("refused for user 'anna' by backend rabbit_auth_backend_http: because I say so"),
+            "{text}"
+        );
+    }
+    let text = refusal(&node, &Options { password: "wrong", ..ANNA }).expect("refused");
+    assert!(!text.contains("because"), "authentication failures have no reason: {text}");
+}

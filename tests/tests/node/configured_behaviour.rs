@@ -10,7 +10,7 @@ use serde_json::json;
 use warrenmq_tests::http::{Http, WITH_API};
 use warrenmq_tests::methods::{publish, queue_declare, table, text};
 use warrenmq_tests::node::binary;
-use warrenmq_tests::{Node, Setup, Wire, With, eventually};
+use warrenmq_tests::{Node, Setup, Wire, With, eventually, stomp, wire10};
 
 /// Text as PowerShell writes it to a file.
 fn utf16(text: &str) -> Vec<u8> {
@@ -81,6 +81,66 @@ fn interceptors_add_headers_and_overwrite_only_if_configured() {
         assert_eq!((milliseconds.unsigned_abs() / 1000, seconds == 7), (seconds, is_own));
         assert!(headers.inner()["x-routed-by"].as_long_string().unwrap().to_string().contains('@'));
     }
+}
+
+#[test]
+fn the_outgoing_interceptor_adds_the_time_of_delivery() {
+    const SENT_TIME: &str = "x-opt-rabbitmq-sent-time";
+    let node = stomp::start("message_interceptors.outgoing.timestamp.enabled = true\n");
+    let mut client = Wire::open(&node);
+    client.call(queue_declare("q").with(|m| m.durable = true));
+    let forged = BasicProperties::default().with_headers(table([(SENT_TIME, AMQPValue::LongLongInt(7))]));
+    client.publish_with(publish("", "q"), forged, "fetched").publish("", "q", "stomp").has_ready("q", 2);
+    let headers = client.get("q").expect("a message").properties.headers().clone().unwrap();
+    assert!(headers.inner()[SENT_TIME].as_long_long_int().unwrap() > 7);
+    let mut subscriber = stomp::Stomp::open(&node);
+    subscriber.send("SUBSCRIBE", "id:1\ndestination:/amq/queue/q", "");
+    assert!(subscriber.message().get(SENT_TIME).is_some());
+
+    client.call(queue_declare("ten").with(|m| m.durable = true));
+    client.publish("", "ten", "amqp10").has_ready("ten", 1);
+    let mut receiver = wire10::Client::begin(&node);
+    receiver.attach_receiver("/queues/ten");
+    receiver.give_credit();
+    assert!(wire10::contains(&receiver.next(0x14), SENT_TIME));
+}
+
+#[test]
+fn the_log_says_that_mqtt_default_user_refuses_anonymous_clients() {
+    let node = Node::start_with("mqtt.default_user = device\n");
+    eventually("the warning is logged", || node.log().contains("mqtt.default_user"));
+    assert!(node.log().contains("refuse MQTT clients without credentials"), "{}", node.log());
+}
+
+/// `/dev` stands for a mounted volume. The node only inspects the path.
+#[test]
+fn a_new_node_refuses_a_default_data_directory_outside_the_configured_volume() {
+    let base = tempfile::tempdir().expect("a directory");
+    let check = |config: &str, variable: (&str, &str)| {
+        let file = base.path().join("rabbitmq.conf");
+        fs::write(&file, config).expect("written");
+        let mut command = Command::new(binary());
+        command.arg("check-config").current_dir(base.path()).env("RABBITMQ_CONFIG_FILE", file).envs([variable]);
+        let output = command.env("RABBITMQ_MNESIA_DIR", base.path()).output().expect("it runs");
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        (output.status.success(), text.contains("on another volume"))
+    };
+    let none = ("RABBITMQ_STREAM_DIR", "");
+    let cases = [
+        ("raft.data_dir = /dev/quorum\n", none),
+        ("stream.data_dir = /dev/stream\n", none),
+        ("[{ra, [{wal_data_dir, \"/dev/wal\"}]}].\n", none),
+        ("", ("RABBITMQ_QUORUM_DIR", "/dev/quorum")),
+        ("", ("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", "-mnesia dir '\"/dev/mnesia\"'")),
+    ];
+    for (config, variable) in cases {
+        assert_eq!(check(config, variable), (false, true), "{config}{variable:?}");
+    }
+    assert_eq!(check("raft.data_dir = quorum\n", none), (true, false), "the same volume");
+    assert_eq!(check("raft.data_dir = /dev/quorum\ndata_dir = chosen\n", none), (true, false));
+
+    drop(Node::start_as(Setup::on(&base.path().join("warrenmq"))));
+    assert_eq!(check(cases[0].0, none), (true, true), "a node with data only warns");
 }
 
 #[test]

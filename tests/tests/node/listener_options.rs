@@ -8,6 +8,7 @@ use std::time::Duration;
 use amq_protocol::protocol::connection;
 use warrenmq_tests::cluster::free_address;
 use warrenmq_tests::http::WITH_API;
+use warrenmq_tests::methods::{consume, queue_declare};
 use warrenmq_tests::node::Starting;
 use warrenmq_tests::{Http, Node, Setup, Wire, eventually};
 
@@ -58,6 +59,41 @@ fn an_incomplete_http_request_times_out() {
     socket.set_read_timeout(Some(Duration::from_secs(30))).expect("a socket");
     socket.write_all(b"GET /api/version HTTP/1.1\r\n").expect("sent");
     socket.read_to_end(&mut Vec::new()).expect("the node closes the connection");
+}
+
+#[test]
+fn idle_timeout_permits_a_longer_pause_in_a_request_body() {
+    let nodes =
+        ["management.tcp.idle_timeout = 120000\n", ""].map(|line| Node::start_with(&format!("{WITH_API}{line}")));
+    let [mut raised, mut default] = nodes.each_ref().map(|node| {
+        let mut socket = TcpStream::connect(Http::of(node).address).expect("the API listens");
+        let head = "POST /api/definitions HTTP/1.1\r\nhost: x\r\nauthorization: Basic Z3Vlc3Q6Z3Vlc3Q=\r\n\
+                    content-type: application/json\r\ncontent-length: 2\r\n\r\n{";
+        socket.write_all(head.as_bytes()).expect("sent");
+        socket
+    });
+    let status = |socket: &mut TcpStream| {
+        let mut line = [0; 12];
+        socket.read_exact(&mut line).expect("a response");
+        line
+    };
+    assert_eq!(&status(&mut default), b"HTTP/1.1 408");
+    raised.write_all(b"}").expect("sent");
+    assert_eq!(&status(&mut raised), b"HTTP/1.1 204");
+}
+
+#[test]
+fn send_timeout_closes_a_consumer_that_does_not_read() {
+    let node = Node::start_with("tcp_listen_options.send_timeout = 1000\ntcp_listen_options.sndbuf = 8192\n");
+    let (mut stalled, mut other) = (Wire::open(&node), Wire::open(&node));
+    other.call(queue_declare("q"));
+    stalled.call(consume("q", "tag"));
+    let body = "x".repeat(100_000);
+    for _ in 0..80 {
+        other.publish("", "q", &body);
+    }
+    eventually("the timeout is logged", || node.log().contains("send timeout"));
+    eventually("the deliveries are requeued", || other.call(queue_declare("q")).message_count == 80);
 }
 
 /// A node of a cluster of two. `peers` has the addresses at which it expects both nodes.

@@ -77,3 +77,16 @@ fn shovels_declare_no_queues_if_the_topology_is_predeclared() {
     node.ctl_ok(&["set_parameter", "shovel", "s", &shovel.to_string()]);
     eventually("the shovel's own keys override the default", || node.ctl_ok(&["shovel_status"]).contains("running"));
 }
+
+#[test]
+fn shovels_run_only_in_the_standard_operating_mode() {
+    let mut node = Node::start_with("shovel.operating_mode = library\n");
+    let shovel = json!({"src-uri": "amqp://", "src-queue": "in", "dest-uri": "amqp://", "dest-queue": "out"});
+    node.ctl_ok(&["set_parameter", "shovel", "s", &shovel.to_string()]);
+    node.restart();
+    assert!(!node.ctl_ok(&["shovel_status"]).contains("dynamic"));
+    let standard = warrenmq_tests::Setup { config: Some(String::new()), ..node.setup().clone() };
+    node.restart_as(standard).expect("it starts");
+    eventually("the stored shovel runs", || node.ctl_ok(&["shovel_status"]).contains("running"));
+    assert!(node.ctl_ok(&["shovel_status"]).contains("dynamic"));
+}

@@ -30,8 +30,8 @@ impl Protocol for Amqp091 {
         let Delivered { channel, consumer, tag, redelivered, message, .. } = delivery;
         let consumer_tag = session.consumer_tag(consumer).unwrap_or_default();
         encode::deliver_method(wire.outbox.buffer(), channel, consumer_tag, tag, redelivered, message.envelope());
-        wire.outbox
-            .content_with(channel, self.frame_max, &delivery.properties(), message.body_bytes(), || message.body());
+        let properties = session.intercept_outgoing(delivery.properties());
+        wire.outbox.content_with(channel, self.frame_max, &properties, message.body_bytes(), || message.body());
     }
 
     fn output(&mut self, session: &mut Session, wire: &mut Wire, output: Output) {

@@ -15,7 +15,8 @@ impl Adapter<'_> {
             Output::DirectReply { channel, consumer_tag, message } => {
                 let tag = self.session.take_delivery_tag(channel);
                 encode::deliver_method(outbox.buffer(), channel, &consumer_tag, tag, false, message.envelope());
-                outbox.content(channel, self.state.frame_max, message.properties(), &message.body());
+                let properties = self.session.intercept_outgoing(message.properties());
+                outbox.content(channel, self.state.frame_max, &properties, &message.body());
             }
             Output::Confirms { channel, confirms } => confirms.into_iter().for_each(|confirm| match confirm {
                 Confirm::Ack { tag, multiple } => encode::ack(outbox.buffer(), channel, tag, multiple),
@@ -118,7 +119,8 @@ impl Adapter<'_> {
                     envelope,
                     count(*remaining),
                 );
-                return outbox.content(number, self.state.frame_max, &delivery.properties(), &delivery.message.body());
+                let properties = self.session.intercept_outgoing(delivery.properties());
+                return outbox.content(number, self.state.frame_max, &properties, &delivery.message.body());
             }
             Reply::Got(None) => AMQPClass::Basic(basic::AMQPMethod::GetEmpty(basic::GetEmpty {})),
             Reply::Committed => AMQPClass::Tx(tx::AMQPMethod::CommitOk(tx::CommitOk {})),

@@ -45,10 +45,11 @@ impl Adapter<'_> {
         let &Delivered { channel: number, redelivered, attempts, message, .. } = delivery;
         let Some(endpoint) = self.state.endpoints.get_mut(&number) else { return };
         let (delivery_id, body) = (id_of(delivery.tag), message.body_bytes());
+        let properties = self.session.intercept_outgoing(message.properties());
         let is_first = !redelivered && attempts == Attempts::default();
         if is_first
             && body.len() < amqp::COPY_BELOW
-            && let Some(head) = self.state.last_head.of(message.envelope(), message.properties(), body.len())
+            && let Some(head) = self.state.last_head.of(message.envelope(), &properties, body.len())
             && endpoint.machine.send_now(handle, delivery_id, [head, body], self.wire.outbox.buffer())
         {
             return;
@@ -58,7 +59,7 @@ impl Adapter<'_> {
         let outgoing = Outgoing {
             exchange,
             routing_key,
-            properties: Properties::from_raw_trusted(message.properties()),
+            properties: Properties::from_raw_trusted(&properties),
             body: &body,
             redelivered,
             acquired: attempts.acquired,

@@ -77,7 +77,7 @@ impl Protocol for Stomp {
 
     fn deliver(&mut self, session: &mut Session, wire: &mut Wire, delivery: Delivered<&Message>) {
         let Some(tag) = session.consumer_tag(delivery.consumer) else { return };
-        let (number, properties) = (delivery.tag, delivery.properties());
+        let (number, properties) = (delivery.tag, session.intercept_outgoing(delivery.properties()));
         self.state.write_message(&mut wire.outbox, tag, number, delivery.redelivered, delivery.message, &properties);
     }
 
@@ -103,7 +103,7 @@ impl Protocol for Stomp {
                     number,
                     false,
                     &message,
-                    message.properties(),
+                    &cx.session.intercept_outgoing(message.properties()),
                 );
             }
             Output::Cancelled { consumer_tag, .. } => {

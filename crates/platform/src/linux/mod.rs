@@ -5,11 +5,11 @@ mod memory;
 use std::fs::{self, File};
 use std::io::{self, IoSlice};
 use std::os::fd::{AsRawFd as _, BorrowedFd, OwnedFd};
-use std::os::unix::fs::FileExt as _;
-use std::path::PathBuf;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
+use rustix::fs::{AtFlags, CWD, OFlags, StatxFlags, fcntl_getfl, fcntl_setfl, statx};
 use rustix::net::{SendAncillaryBuffer, SendFlags, sendmsg};
 use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
@@ -33,6 +33,15 @@ pub fn write_uncached(file: &File, bytes: &[u8], offset: u64) -> io::Result<bool
     match written {
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(false),
         other => other.map(|()| true),
+    }
+}
+
+/// Identifies the mount that contains an existing path. Two bind mounts of one file system differ, except before Linux 5.8.
+#[must_use]
+pub fn mount_id(path: &Path) -> Option<u64> {
+    match statx(CWD, path, AtFlags::empty(), StatxFlags::MNT_ID) {
+        Ok(status) if status.stx_mask & StatxFlags::MNT_ID.bits() != 0 => Some(status.stx_mnt_id),
+        _ => path.metadata().ok().map(|metadata| metadata.dev()),
     }
 }
 

@@ -4,6 +4,7 @@
 
 use std::path::Path;
 
+use super::data_dir::Location;
 use super::distribution::{INTERFACE_KEY, ip_address};
 use super::file::Entry;
 use super::keys::Draft;
@@ -53,6 +54,8 @@ pub(super) fn apply_file(
             return Err(ConfigError::new(at(line), text));
         }
         if !is_known(name) {
+            let location = |(line, key, value)| Location::of_term(name, key, scalar(value), &at(line));
+            draft.data_locations.extend(settings.iter().filter_map(pair).filter_map(location));
             warnings
                 .push(ConfigError::new(at(line), format!("{name} has no effect: this application is not supported")));
             continue;
@@ -112,7 +115,9 @@ fn apply_shovels(
                 draft.config.shovels =
                     shovels.map_err(|(its_line, problem)| ConfigError::new(at(its_line.unwrap_or(line)), problem))?;
             }
-            Some((line, "topology", value)) => apply("rabbitmq_shovel", "topology", value, &at(line), draft, warnings)?,
+            Some((line, key @ ("topology" | "operating_mode"), value)) => {
+                apply("rabbitmq_shovel", key, value, &at(line), draft, warnings)?;
+            }
             Some((line, key, _)) => {
                 warnings.push(ConfigError::new(
                     at(line),

@@ -1,6 +1,7 @@
 //! `RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS` and its like: `-rabbit heartbeat 60 consumer_timeout 36000000 +P 1048576`. Settings of RabbitMQ's applications
 //! count as those of `advanced.config` do. Arguments about inter-node TLS apply too (`distribution.rs`). All others produce a warning.
 
+use super::data_dir::Location;
 use super::keys::Draft;
 use super::terms::{self, Term};
 use super::{ConfigError, Place, Warning, advanced};
@@ -48,6 +49,15 @@ pub(super) fn apply(
         let mut is_applied = applied.map_err(|problem| ConfigError::new(place.clone(), problem))?;
         for pair in words.windows(2).filter(|pair| flag == "-kernel" && pair[0].starts_with("inet_dist_listen_")) {
             is_applied |= advanced::apply_kernel(pair[0], &value(pair[1]).0, place, draft, warnings)?;
+        }
+        for pair in words.windows(2) {
+            let directory = pair[1].trim_matches(['\'', '"', '\\']).to_owned();
+            draft.data_locations.extend(Location::of_term(
+                flag.trim_start_matches('-'),
+                pair[0],
+                Some(directory),
+                place,
+            ));
         }
         if !is_applied && application.is_none() && flag != SET_COOKIE {
             // A value may be a secret.

@@ -116,11 +116,7 @@ impl BackendsDraft {
             ["auth_http", "topic_path"] => value.clone_into(&mut http.topic_path),
             ["auth_http", "request_timeout"] => http.request_timeout = timeout(value)?,
             ["auth_http", "connection_timeout"] => http.connection_timeout = Some(timeout(value)?),
-            ["auth_http", "authorization_failure_disclosure"] => {
-                return Ok(boolean(value)?
-                    .then(|| "has no effect: denial reasons are logged, but never sent to clients".to_owned())
-                    .into());
-            }
+            ["auth_http", "authorization_failure_disclosure"] => http.discloses_reasons = boolean(value)?,
             ["auth_http", "ssl_options", option @ ..] => return client_tls::set(&mut http.tls, option, value),
             ["auth_ldap", rest @ ..] => return self.ldap.set(rest, value),
             ["auth_oauth2", rest @ ..] => return self.oauth2.set(rest, value),

@@ -1,4 +1,4 @@
-//! The peer discovery keys. The DNS, Consul and etcd backends are in [`registries`](super::registries).
+//! The peer discovery keys. The DNS, Consul, etcd and AWS backends are in [`registries`](super::registries).
 //!
 //! The `k8s` backend derives peer names from StatefulSet ordinals: `rabbit@server-1.nodes.mq` has the peer
 //! `rabbit@server-0.nodes.mq`. As in RabbitMQ 4.1, the first pod creates the cluster and the others join it, in any
@@ -16,7 +16,7 @@ use super::value::{boolean, integer, parse_peer};
 use super::{ConfigError, Place, Warning};
 
 /// The error for an unsupported backend.
-const UNSUPPORTED_BACKEND: &str = "unsupported peer discovery backend: expected classic_config, dns, consul, etcd or k8s. \
+const UNSUPPORTED_BACKEND: &str = "unsupported peer discovery backend: expected classic_config, dns, consul, etcd, aws or k8s. \
                                    With classic_config, list the nodes in cluster_formation.classic_config.nodes.N and \
                                    set cluster.secret_file";
 
@@ -33,7 +33,7 @@ const UNLIMITED: u32 = u32::MAX;
 const DEFAULT_SETTLE_ATTEMPTS: u32 = 5;
 
 /// The sections of `cluster_formation` that belong to one backend.
-const BACKEND_SECTIONS: [&str; 4] = ["consul", "dns", "etcd", "k8s"];
+const BACKEND_SECTIONS: [&str; 5] = ["aws", "consul", "dns", "etcd", "k8s"];
 /// The most important environment variables of RabbitMQ's Consul plugin, with the keys that replace them.
 const CONSUL_VARIABLES: [(&str, &str); 5] = [
     ("CONSUL_ACL_TOKEN", "acl_token"),
@@ -85,7 +85,11 @@ impl Discovery {
     /// The value is invalid.
     pub(super) fn apply(&mut self, entry: &Entry) -> Result<Option<Remark>, ConfigError> {
         let words: Vec<&str> = entry.key.iter().map(String::as_str).collect();
-        let ["cluster_formation", key @ ..] = words.as_slice() else { return Ok(None) };
+        let key = match words.as_slice() {
+            ["cluster_formation", key @ ..] => key,
+            key @ ["aws", "prefer_imdsv2"] => key,
+            _ => return Ok(None),
+        };
         let applied = self.set(key, &entry.value, &entry.place);
         let section = key.first().map(|word| word.trim_start_matches("peer_discovery_"));
         if let (Ok(Some(None)), Some(section)) =
@@ -180,12 +184,13 @@ impl Discovery {
     ///
     /// # Errors
     /// The peers cannot be derived from the node name.
-    pub(super) fn finish(self, config: &mut Config) -> Result<Option<Warning>, ConfigError> {
+    pub(super) fn finish(self, config: &mut Config, environment: &Environment) -> Result<Option<Warning>, ConfigError> {
         if config.cluster.peers.is_empty() && (self.registry.is_some() || self.kubernetes.is_some()) {
             config.cluster.expected_nodes = usize::try_from(self.size).unwrap_or(usize::MAX);
         }
         if let Some((kind, place)) = self.registry {
-            let registry = self.registries.finish(kind).map_err(|problem| ConfigError::new(place, problem))?;
+            let registry =
+                self.registries.finish(kind, environment).map_err(|problem| ConfigError::new(place, problem))?;
             let cleanup = (self.cleanup_interval.is_some() || self.only_warns.is_some()).then(|| Cleanup {
                 interval: self.cleanup_interval.unwrap_or(Duration::from_secs(CLEANUP_S)),
                 only_warns: self.only_warns.unwrap_or(true),
@@ -291,7 +296,7 @@ mod tests {
             assert!(known.is_some(), "{key}");
         }
         let mut config = Config { node_name: node_name.to_owned(), ..Config::default() };
-        let warning = discovery.finish(&mut config).map_err(|error| error.to_string())?;
+        let warning = discovery.finish(&mut config, &Environment::default()).map_err(|error| error.to_string())?;
         Ok((config, warning.map(|warning| warning.to_string())))
     }
 
@@ -374,7 +379,7 @@ mod tests {
         let last = found("rabbit@server-4294967295", &[K8S, ("k8s.ordinal_start", "4294967294")]).expect("two");
         assert_eq!(last.0.cluster.peers.len(), 2);
         assert!(
-            found("rabbit@a-0", &[("peer_discovery_backend", "aws")])
+            found("rabbit@a-0", &[("peer_discovery_backend", "zookeeper")])
                 .is_err_and(|error| error.contains("classic_config"))
         );
         assert_eq!(found("rabbit@a-0", &[three]).expect("without Kubernetes").0.cluster, Config::default().cluster);

@@ -375,6 +375,14 @@ impl Environment {
         self.variables.get(name).map(|variable| variable.value.clone())
     }
 
+    /// The variables that give RabbitMQ's quorum queues and streams their own directories.
+    pub(super) fn data_locations(&self) -> impl Iterator<Item = data_dir::Location> {
+        ["RABBITMQ_QUORUM_DIR", "RABBITMQ_STREAM_DIR"].into_iter().filter_map(|name| {
+            let directory = self.get(name)?.into();
+            Some(data_dir::Location { place: self.place(name), setting: name.to_owned(), directory })
+        })
+    }
+
     /// Where a variable is set.
     pub(super) fn place(&self, name: &str) -> Place {
         self.variables.get(name).map_or_else(|| Place::Environment(name.to_owned()), |variable| variable.place.clone())

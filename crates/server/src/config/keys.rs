@@ -13,6 +13,7 @@ use broker::topology::LeaderLocator;
 use broker::topology::QueueKind;
 
 use super::backends::BackendsDraft;
+use super::data_dir::Location;
 use super::definitions::DefinitionsDraft;
 use super::discovery::Discovery;
 use super::distribution::DistributionDraft;
@@ -191,6 +192,8 @@ pub(super) struct Draft {
     pub names_user: bool,
     /// Where RabbitMQ would have its data: a directory, or one with a directory for each node.
     pub rabbitmqs_data: Option<(PathBuf, bool)>,
+    /// The directories that RabbitMQ would use for parts of its data.
+    pub data_locations: Vec<Location>,
     /// Where RabbitMQ would have its log.
     pub log_base: Option<PathBuf>,
     /// The first of the addresses on the command line.
@@ -213,6 +216,15 @@ impl Draft {
     pub(super) fn apply(&mut self, entry: &Entry) -> Result<Option<String>, ConfigError> {
         let words: Vec<&str> = entry.key.iter().map(String::as_str).collect();
         let key = entry.key_text();
+        if matches!(words[..], ["raft" | "stream", "data_dir"]) {
+            let (place, directory) = (entry.place.clone(), entry.value.clone().into());
+            self.data_locations.push(Location { place, setting: key.clone(), directory });
+        }
+        // Its warning depends on other keys.
+        if words == ["mqtt", "default_user"] {
+            self.mqtt.default_user = Some((entry.place.clone(), entry.value.clone()));
+            return Ok(None);
+        }
         match lenient::set(self, &words, &entry.value) {
             Ok(false) => {}
             Ok(true) => return Ok(entry.cut.then(|| format!("{key}: {CUT}"))),
@@ -594,9 +606,8 @@ impl Draft {
         config.web_mqtt = self.web_mqtt.finish(WEB_MQTT_PORT, self.named_listener);
         config.stomp_listeners = self.stomp_listeners.finish(STOMP_PORT, self.named_listener);
         config.mqtt_listeners = self.mqtt_listeners.finish(MQTT_PORT, self.named_listener);
-        if !self.identity.sets_anonymous_user() {
-            self.mqtt.restrict_anonymous(&config.logins.anonymous.0);
-        }
+        let implicit_user = (!self.identity.sets_anonymous_user()).then_some(config.logins.anonymous.0.as_str());
+        warnings.extend(self.mqtt.restrict_anonymous(implicit_user));
         config.mqtt_settings = self.mqtt.finish();
         config.stream = self.stream.finish(self.named_listener);
         config.management.disable_stats |= self.disables_collector;

@@ -16,8 +16,8 @@ use super::value::{boolean, integer, name};
 
 /// The longest `listeners.startup_delay`, in seconds. Service managers and probes give up long before.
 const MAX_STARTUP_DELAY_S: u64 = 3600;
-/// The longest `request_timeout`, in milliseconds. It keeps deadlines within the range of the clock.
-const MAX_REQUEST_TIMEOUT_MS: u64 = u32::MAX as u64;
+/// The longest HTTP or send timeout, in milliseconds. It keeps deadlines within the range of the clock.
+pub(super) const MAX_TIMEOUT_MS: u64 = u32::MAX as u64;
 /// The total size of `server_properties`. The frame that carries them must fit the 4096 bytes that every client accepts.
 const MAX_SERVER_PROPERTY_BYTES: usize = 2048;
 /// The size of a property in a frame, without its name and value.
@@ -39,6 +39,14 @@ pub(super) fn set(draft: &mut Draft, key: &[&str], value: &str) -> Result<bool, 
             config.tls_handshake_timeout = Some(Duration::from_millis(milliseconds));
         }
         ["shovel", "topology", "predeclared"] => config.shovels_predeclared = boolean(value)?,
+        ["shovel", "operating_mode"] => {
+            config.runs_shovels = match value {
+                "standard" => true,
+                "alternative" | "library" => false,
+                _ => return Err("expected standard, alternative or library".to_owned()),
+            };
+        }
+        ["message_interceptors", "outgoing", "timestamp", "enabled"] => config.interceptors.sent_time = boolean(value)?,
         ["reverse_dns_lookups"] => config.reverse_dns_lookups = boolean(value)?,
         ["event_exchange", "vhost"] => config.event_exchange.vhost = Some(name(value)?),
         ["event_exchange", "protocol"] => {
@@ -75,9 +83,10 @@ pub(super) fn set(draft: &mut Draft, key: &[&str], value: &str) -> Result<bool, 
         ["web_amqp", rest @ ..] => return draft.web_amqp.set_leniently(rest, value),
         ["web_mqtt", rest @ ..] => return draft.web_mqtt.set_leniently(rest, value),
         ["web_stomp", rest @ ..] => return draft.web_stomp.set_leniently(rest, value),
+        ["stream", "tcp_listen_options", "send_timeout" | "send_timeout_close"] => return Ok(false),
         ["stream", "tcp_listen_options", rest @ ..] => return config.stream_socket_options.set(rest, value),
         // This only validates the value. The listener's own parser applies it.
-        [.., "tcp_listen_options", option @ ("nodelay" | "tos")] => {
+        [.., "tcp_listen_options", option @ ("nodelay" | "tos" | "send_timeout")] => {
             return SocketOptions::default().set(&[*option], value).map(|_| false);
         }
         _ => return Ok(set_restriction(config, key, value)? || set_http_limit(config, key, value)?),
@@ -143,8 +152,12 @@ fn set_http_limit(config: &mut Config, key: &[&str], value: &str) -> Result<bool
     for limits in limits {
         match *name {
             "request_timeout" => {
-                let milliseconds = integer(value, "a number of milliseconds", 1..=MAX_REQUEST_TIMEOUT_MS)?;
+                let milliseconds = integer(value, "a number of milliseconds", 1..=MAX_TIMEOUT_MS)?;
                 limits.request_timeout = Some(Duration::from_millis(milliseconds));
+            }
+            "idle_timeout" => limits.idle_timeout = Some(raised_timeout(value, HttpLimits::default().body_pause())?),
+            "inactivity_timeout" => {
+                limits.inactivity_timeout = Some(raised_timeout(value, HttpLimits::default().request_duration())?);
             }
             "max_connections" => {
                 limits.max_connections = limit(value, "connections")?.and_then(|it| it.try_into().ok())
@@ -156,6 +169,12 @@ fn set_http_limit(config: &mut Config, key: &[&str], value: &str) -> Result<bool
         }
     }
     Ok(true)
+}
+
+/// A timeout that cannot be lower than its default. RabbitMQ's sample file has 120 ms, which would interrupt ordinary requests.
+fn raised_timeout(value: &str, default: Duration) -> Result<Duration, String> {
+    let minimum = default.as_secs() * 1000;
+    integer(value, "a number of milliseconds", minimum..=MAX_TIMEOUT_MS).map(Duration::from_millis)
 }
 
 /// The length of an accept queue. The kernel limits it to `somaxconn`.

@@ -7,6 +7,7 @@
 
 mod advanced;
 mod arguments;
+mod aws;
 mod backends;
 mod changes;
 mod client_tls;
@@ -208,8 +209,12 @@ fn read(args: &ServerArgs, environment: &Environment) -> Result<(Loaded, Option<
         Ok(remote) => draft.config.remote_definitions = remote,
         Err(error) => _ = refused.get_or_insert(error),
     }
+    let mut locations = std::mem::take(&mut draft.data_locations);
+    locations.extend(environment.data_locations());
     let mut config = draft.finish(&mut warnings);
-    for problem in shell_code_problems(environment, is_data_dir_derived.then_some(config.data_dir.as_path())) {
+    let derived_data_dir = is_data_dir_derived.then_some(config.data_dir.as_path());
+    let unused_volume = derived_data_dir.and_then(|directory| data_dir::unused_volume(&locations, directory));
+    for problem in shell_code_problems(environment, derived_data_dir).into_iter().chain(unused_volume) {
         // A node that already has its data there keeps running after an upgrade.
         if broker::is_unused(&config.data_dir) {
             refused.get_or_insert(problem);
@@ -235,7 +240,7 @@ fn read(args: &ServerArgs, environment: &Environment) -> Result<(Loaded, Option<
     if has_node_list {
         config.cluster.form_alone_after = discovery.retry_time();
     }
-    match discovery.finish(&mut config) {
+    match discovery.finish(&mut config, environment) {
         Ok(warning) => warnings.extend(warning),
         Err(error) => _ = refused.get_or_insert(error),
     }

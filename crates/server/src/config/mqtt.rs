@@ -7,6 +7,7 @@ use broker::tls::{LoginName, NameType};
 use broker::topology::QueueKind;
 
 use super::value::{boolean, integer, name};
+use super::{ConfigError, Place, Warning};
 
 /// The smallest packet size limit. A CONNECT with an empty client ID has 14 bytes.
 const MIN_PACKET_BYTES: u64 = 14;
@@ -24,7 +25,7 @@ pub(super) struct MqttDraft {
     name_type: NameType,
     name_index: usize,
     /// `mqtt.default_user`, which was the user of clients without credentials before RabbitMQ 4.0.
-    default_user: Option<String>,
+    pub(super) default_user: Option<(Place, String)>,
 }
 
 impl MqttDraft {
@@ -39,11 +40,6 @@ impl MqttDraft {
         let (max_u16, max_u32) = (u64::from(u16::MAX), u64::from(u32::MAX));
         match key {
             ["allow_anonymous"] => settings.allows_anonymous = boolean(value)?,
-            // The key selects no user. Its value is only for `restrict_anonymous`.
-            ["default_user"] => {
-                self.default_user = Some(value.to_owned());
-                return Ok(false);
-            }
             ["ssl_cert_login"] => settings.certificate_login = boolean(value)?,
             ["ssl_cert_client_id_from"] => {
                 settings.client_id_from = Some(match value {
@@ -104,9 +100,18 @@ impl MqttDraft {
         Ok(true)
     }
 
-    /// Refuses clients without credentials if they would be `anonymous`, although `mqtt.default_user` names another user.
-    pub(super) fn restrict_anonymous(&mut self, anonymous: &str) {
-        self.settings.allows_anonymous &= self.default_user.as_deref().is_none_or(|user| user == anonymous);
+    /// Refuses clients without credentials if they would be `implicit_user`, although `mqtt.default_user` names another user.
+    /// `implicit_user` is `None` if `anonymous_login_user` is set. The warning states the effect of `mqtt.default_user`.
+    pub(super) fn restrict_anonymous(&mut self, implicit_user: Option<&str>) -> Option<Warning> {
+        let (place, user) = self.default_user.take()?;
+        let refuses = self.settings.allows_anonymous && implicit_user.is_some_and(|implicit| implicit != user);
+        self.settings.allows_anonymous &= !refuses;
+        let effect = if refuses { "makes the node refuse MQTT clients without credentials" } else { "has no effect" };
+        let text = format!(
+            "mqtt.default_user {effect}: RabbitMQ removed it in 4.0; use anonymous_login_user and anonymous_login_pass to \
+             admit clients without credentials"
+        );
+        Some(ConfigError::new(place, text))
     }
 
     pub(super) fn finish(mut self) -> MqttSettings {

@@ -116,6 +116,9 @@ impl TcpDraft {
     }
 }
 
+/// The shortest send timeout. RabbitMQ's guides show 120 ms, which one TCP retransmission exceeds.
+const MIN_SEND_TIMEOUT: Duration = Duration::from_secs(1);
+
 impl SocketOptions {
     /// Sets a key after `tcp_listen_options`. Returns `false` if the option is not supported.
     ///
@@ -128,6 +131,13 @@ impl SocketOptions {
             ["keepalive"] => self.keepalive = boolean(value)?,
             ["nodelay"] => self.uses_nagle = !boolean(value)?,
             ["tos"] => self.tos = Some(integer(value, "a type of service", 0..=u64::from(u8::MAX))?),
+            ["send_timeout"] if value == "infinity" => self.send_timeout = None,
+            ["send_timeout"] => {
+                let milliseconds =
+                    integer(value, "infinity, or a number of milliseconds", 1..=lenient::MAX_TIMEOUT_MS)?;
+                self.send_timeout = Some(Duration::from_millis(milliseconds).max(MIN_SEND_TIMEOUT));
+            }
+            ["send_timeout_close"] if value == "true" => {}
             ["sndbuf"] => self.send_buffer_bytes = Some(size(value, 0..=MAX_SOCKET_OPTION)?),
             ["recbuf"] => self.receive_buffer_bytes = Some(size(value, 0..=MAX_SOCKET_OPTION)?),
             _ => return Ok(false),

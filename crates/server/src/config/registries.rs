@@ -1,4 +1,4 @@
-//! The keys about where nodes register and find each other: `cluster_formation.dns`, `.consul` and `.etcd`.
+//! The keys about where nodes register and find each other: `cluster_formation.dns`, `.consul`, `.etcd` and `.aws`.
 //!
 //! Older files have the same under the names of RabbitMQ's applications (`{peer_discovery_consul, [{consul_host, "..."}]}`), which become these first.
 
@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 use broker::tls::client::TlsOptions;
 use discovery::{ConsulSettings, DnsSettings, EtcdSettings, ServiceAddress, Settings};
 
+use super::aws::AwsDraft;
+use super::environment::Environment;
 use super::settings::short_host_name;
 use super::value::{boolean, integer};
 
@@ -21,6 +23,7 @@ pub(super) enum Kind {
     Dns,
     Consul,
     Etcd,
+    Aws,
 }
 
 impl Kind {
@@ -30,6 +33,7 @@ impl Kind {
             Self::Dns => "dns",
             Self::Consul => "consul",
             Self::Etcd => "etcd",
+            Self::Aws => "aws",
         }
     }
 
@@ -39,6 +43,7 @@ impl Kind {
             "dns" => Some(Self::Dns),
             "consul" => Some(Self::Consul),
             "etcd" => Some(Self::Etcd),
+            "aws" => Some(Self::Aws),
             _ => None,
         }
     }
@@ -48,6 +53,7 @@ impl Kind {
 #[derive(Debug, Default)]
 pub(super) struct Registries {
     hostname: Option<String>,
+    aws: AwsDraft,
     consul: ConsulSettings,
     consul_address: Address,
     consul_tags: BTreeMap<String, String>,
@@ -80,6 +86,11 @@ impl Registries {
                 self.hostname = Some(value.to_owned());
                 Ok(Some(None))
             }
+            // Earlier releases ignored these keys, so an invalid value is only a warning.
+            ["aws" | "peer_discovery_aws", rest @ ..] => Ok(match self.aws.set(rest, value) {
+                Ok(is_known) => is_known.then_some(None),
+                Err(reason) => Some(Some(format!("cluster_formation.{} has no effect: {reason}", key.join(".")))),
+            }),
             ["consul", rest @ ..] => self.set_consul(rest, value),
             ["etcd", rest @ ..] => self.set_etcd(rest, value),
             ["peer_discovery_consul", name, rest @ ..] => {
@@ -178,8 +189,9 @@ impl Registries {
     ///
     /// # Errors
     /// A key without which it cannot be.
-    pub(super) fn finish(self, kind: Kind) -> Result<Settings, String> {
+    pub(super) fn finish(self, kind: Kind, environment: &Environment) -> Result<Settings, String> {
         Ok(match kind {
+            Kind::Aws => Settings::Aws(self.aws.finish(environment)?),
             Kind::Dns => Settings::Dns(DnsSettings {
                 hostname: self.hostname.ok_or(
                     "DNS peer discovery requires cluster_formation.dns.hostname, a name that resolves to the \
@@ -257,7 +269,7 @@ mod tests {
             let known = registries.set(&key.split('.').collect::<Vec<_>>(), value)?;
             assert_eq!(known, Some(None), "{key}");
         }
-        registries.finish(kind)
+        registries.finish(kind, &Environment::default())
     }
 
     #[test]

@@ -111,6 +111,8 @@ pub(crate) struct Config {
     pub startup_delay: Duration,
     /// `shovel.topology.predeclared`.
     pub shovels_predeclared: bool,
+    /// `shovel.operating_mode = standard`.
+    pub runs_shovels: bool,
     /// The default TLS options of shovels and federation links.
     pub link_tls: shovel::TlsDefaults,
     /// The virtual host and the format of events.
@@ -194,6 +196,8 @@ pub(crate) struct SocketOptions {
     pub send_buffer_bytes: Option<usize>,
     /// `SO_RCVBUF`.
     pub receive_buffer_bytes: Option<usize>,
+    /// How long a socket may accept no output before the connection closes.
+    pub send_timeout: Option<Duration>,
 }
 
 /// Where clients are served with TLS.
@@ -646,6 +650,7 @@ impl Default for Config {
             listener_connection_max: None,
             startup_delay: Duration::ZERO,
             shovels_predeclared: false,
+            runs_shovels: true,
             link_tls: shovel::TlsDefaults::default(),
             event_exchange: EventExchange::default(),
             reverse_dns_lookups: false,

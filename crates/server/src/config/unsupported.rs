@@ -13,13 +13,11 @@ const REASONS: &[(&str, &str)] = &[
     ("*.ws_opts.compress", "WebSocket compression is not supported"),
     ("*.use_file_handle_cache", "WarrenMQ has no file handle cache"),
     ("tracing.**", "traces are not written to files; bind a queue to amq.rabbitmq.trace"),
-    ("aws.** cluster_formation.aws.**", "peer discovery through the AWS API is not supported"),
     ("channel_interceptor.**", "Erlang plugins are not supported"),
     ("message_interceptors.**",
-     "only the incoming interceptors set_header_timestamp and set_header_routing_node are supported"),
-    ("shovel.operating_mode", "shovels always run on the node; delete them to stop them"),
+     "only RabbitMQ's timestamp and routing node interceptors are supported"),
     ("amqp_client.** amqp10_client.**", "shovels and federation links do not support this option"),
-    ("shovel.**", "the only node-wide shovel setting is shovel.topology.predeclared"),
+    ("shovel.**", "the only node-wide shovel settings are shovel.topology.predeclared and shovel.operating_mode"),
     ("federation.**", "the timeouts and the pace of closing federation links are not configurable"),
     // Erlang
     ("background_gc_enabled background_gc_target_interval credentials_obfuscation.** default_worker_pool_size \
@@ -34,15 +32,17 @@ const REASONS: &[(&str, &str)] = &[
      "one thread accepts the connections of all listeners"),
     ("tcp_listen_options.linger tcp_listen_options.linger.* *.tcp_listen_options.linger *.tcp_listen_options.linger.*",
      "sockets are always closed gracefully, because a reset would discard the last confirms and deliveries"),
-    ("tcp_listen_options.send_timeout tcp_listen_options.send_timeout_close *.tcp_listen_options.send_timeout \
-      *.tcp_listen_options.send_timeout_close",
-     "writes never block the node, so they have no timeout; use heartbeats to detect dead clients"),
+    ("tcp_listen_options.send_timeout_close mqtt.tcp_listen_options.send_timeout_close \
+      stomp.tcp_listen_options.send_timeout_close",
+     "a send timeout always closes the connection"),
+    ("*.tcp_listen_options.send_timeout *.tcp_listen_options.send_timeout_close",
+     "this listener has no send timeout; heartbeats detect dead clients"),
     ("tcp_listen_options.** *.tcp_listen_options.**",
-     "only the socket options backlog, keepalive, nodelay, tos, sndbuf and recbuf are supported"),
+     "only the socket options backlog, keepalive, nodelay, tos, sndbuf, recbuf and send_timeout are supported"),
     ("mqtt.mailbox_soft_limit", "QoS 0 messages are not dropped; bound their queues with a max-length policy"),
     ("mqtt.message_interceptors.**", "the only MQTT interceptor is incoming.set_client_id_annotation"),
     ("mqtt.retained_message_store_dets_sync_interval", "retained messages are synced before they are acknowledged"),
-    ("mqtt.default_user mqtt.default_pass",
+    ("mqtt.default_pass",
      "RabbitMQ removed it in 4.0; use anonymous_login_user and anonymous_login_pass to admit clients without credentials"),
     ("mqtt.subscription_ttl", "RabbitMQ removed it in 3.13; use mqtt.max_session_expiry_interval_seconds"),
     ("stream.ssl_cert_login",
@@ -118,7 +118,7 @@ const REASONS: &[(&str, &str)] = &[
      "the management UI does not encrypt stored credentials with a configured secret"),
     ("management.listener.server.* *.*.compress *.*.idle_timeout *.*.inactivity_timeout *.*.max_connections \
       *.*.max_keepalive *.*.request_timeout *.*.shutdown_timeout",
-     "an HTTP connection lasts at most 11 minutes, and request_timeout limits its idle time"),
+     "this option of the HTTP server is not configurable"),
 ];
 
 /// Why a key that no parser accepts has no effect. `None`: the key is unknown.

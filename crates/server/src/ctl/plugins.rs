@@ -62,7 +62,7 @@ const PLUGINS: [(&str, Has); 42] = [
     ("rabbitmq_management_agent", Has::Listening("http")),
     ("rabbitmq_message_deduplication", Has::Always),
     ("rabbitmq_mqtt", Has::Listening("mqtt")),
-    ("rabbitmq_peer_discovery_aws", Has::No),
+    ("rabbitmq_peer_discovery_aws", Has::Always),
     ("rabbitmq_peer_discovery_common", Has::Always),
     ("rabbitmq_peer_discovery_consul", Has::Always),
     ("rabbitmq_peer_discovery_etcd", Has::Always),

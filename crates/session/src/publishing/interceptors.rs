@@ -1,5 +1,6 @@
-//! Message interceptors: the headers that `message_interceptors.incoming.*` adds to a message before it is routed.
+//! Message interceptors: the headers that a message gets before it is routed, and when it is delivered.
 
+use std::borrow::Cow;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use amqp::{Properties, PropertiesBuilder, RawValue, TableWriter};
@@ -8,12 +9,14 @@ use bytes::{Bytes, BytesMut};
 use node::{Interceptors, Settings};
 use shards::Record;
 
+use crate::Session;
 use crate::record::set_properties;
 
 const TIMESTAMP_HEADER: &str = "timestamp_in_ms";
 const ROUTING_NODE_HEADER: &str = "x-routed-by";
 /// The name of the timestamp among the message annotations of AMQP 1.0.
 const TIMESTAMP_ANNOTATION: &str = "x-opt-rabbitmq-received-time";
+const SENT_TIME_HEADER: &str = "x-opt-rabbitmq-sent-time";
 
 /// Applies the configured interceptors to a published message.
 #[inline]
@@ -21,11 +24,38 @@ pub(super) fn apply(settings: &Settings, record: &mut Record) {
     if settings.interceptors.is_empty() {
         return;
     }
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let now_ms = i64::try_from(now.as_millis()).unwrap_or(i64::MAX);
     let properties = Properties::from_raw_trusted(record.parts().1);
-    let rewritten = intercepted(properties, settings.interceptors, &settings.node_name, now_ms);
+    let rewritten = intercepted(properties, settings.interceptors, &settings.node_name, now_ms());
     set_properties(record, rewritten);
+}
+
+impl Session {
+    /// Applies the outgoing interceptor to the encoded properties of a delivery.
+    #[must_use]
+    #[inline]
+    pub fn intercept_outgoing<'a>(&self, properties: impl Into<Cow<'a, [u8]>>) -> Cow<'a, [u8]> {
+        let properties = properties.into();
+        if self.node().settings().interceptors.sent_time { with_sent_time(&properties).into() } else { properties }
+    }
+}
+
+fn now_ms() -> i64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    i64::try_from(now.as_millis()).unwrap_or(i64::MAX)
+}
+
+fn with_sent_time(properties: &[u8]) -> Vec<u8> {
+    let (properties, now_ms) = (Properties::from_raw_trusted(properties), now_ms());
+    let annotated = properties.sections().map(|_| {
+        let mut added = BytesMut::new();
+        amqp10::encode::map(&mut added, |map| _ = map.entry(Value::Symbol(SENT_TIME_HEADER), Value::Long(now_ms)));
+        amqp10::convert::annotated(properties, &Bytes::new(), &added)
+    });
+    let properties = annotated.as_deref().map_or(properties, Properties::from_raw_trusted);
+    let mut headers = TableWriter::new();
+    headers.copy_without(properties.headers().unwrap_or_default(), &[SENT_TIME_HEADER]);
+    headers.put(SENT_TIME_HEADER, RawValue::I64(now_ms));
+    PropertiesBuilder::from(properties).set_headers_raw(&headers.finish()).build()
 }
 
 /// The encoded properties after the interceptors have run.
@@ -80,7 +110,7 @@ mod tests {
         amqp10::encode::map(&mut none, |_| {});
         let sent = amqp10::convert::annotated(Properties::from_raw_trusted(&plain), &Bytes::new(), &none);
 
-        let both = Interceptors { timestamp: Some(true), routing_node: Some(true) };
+        let both = Interceptors { timestamp: Some(true), routing_node: Some(true), sent_time: false };
         let stored = intercepted(Properties::from_raw_trusted(&sent), both, "rabbit@one", 5_500);
         let stored = Properties::from_raw_trusted(&stored);
         assert_eq!(stored.timestamp(), Some(5));

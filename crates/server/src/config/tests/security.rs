@@ -133,6 +133,7 @@ fn an_ignored_key_does_not_admit_mqtt_clients_as_guest() {
         ("mqtt.default_user = device\nanonymous_login_user = device", true),
     ] {
         assert!(texts(&loaded(main)).concat().contains("use anonymous_login_user"), "{main}");
+        assert_eq!(texts(&loaded(main)).concat().contains("has no effect"), allows_anonymous, "{main}");
         assert_eq!(loaded(main).config.mqtt_settings.allows_anonymous, allows_anonymous, "{main}");
     }
 }
