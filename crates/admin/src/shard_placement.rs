@@ -121,7 +121,8 @@ impl Admin {
         let deadline = Instant::now() + SHRINK_TIMEOUT;
         loop {
             let (map, shards) = (self.node.membership().shard_map(), self.node.shards().table().shard_ids());
-            let left = shards.filter(|shard| map.has_replica(*shard, member) != Some(false)).count();
+            let is_in_group = |shard| self.node.membership().configuration(shard_group(shard)).contains(member);
+            let left = shards.filter(|it| map.has_replica(*it, member) != Some(false) || is_in_group(*it)).count();
             if left == 0 {
                 return Ok(());
             }

@@ -5,12 +5,13 @@
 use std::time::Duration;
 
 use cluster::placement::Recovery;
-use cluster::{MAX_EPOCH, MemberId, epoch_of};
+use cluster::{Configuration, MAX_EPOCH, MemberId, epoch_of};
 use durable::shard_group;
 use node::placement::request_recovery;
 use replication::FeatureLevel;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use storage::Term;
 use time::OffsetDateTime;
 use tokio::time::{Instant, sleep};
 use topology::ShardId;
@@ -26,13 +27,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The most queues that a report names.
 const MAX_NAMED_QUEUES: usize = 100;
 
-/// The end of a replica's log. A greater value is a more advanced replica.
-#[derive(Clone, Copy, Debug, Deserialize, Serialize, PartialEq, Eq, PartialOrd, Ord)]
+/// The end of a replica's log.
+#[derive(Clone, Debug, Deserialize, Serialize)]
 struct ReplicaEnd {
     term: u64,
     index: u64,
     /// The time of its newest entry, in milliseconds since 1970.
     written_ms: Option<u64>,
+    /// The voters and the outgoing voters of its configuration.
+    voters: [Vec<u64>; 2],
 }
 
 impl Admin {
@@ -51,7 +54,7 @@ impl Admin {
         self.node.peers().require_level(FeatureLevel::PARTIAL_REPLICATION, "recover_shard").map_err(refused)?;
         let epoch = self.node.membership().epoch(shard) + 1;
         let survivor = self.most_advanced_replica(shard).await.map_err(refused)?;
-        let loss = self.describe_loss(shard, survivor);
+        let loss = self.describe_loss(shard, survivor.as_ref());
         if !accepts_loss || epoch > MAX_EPOCH {
             return Err(refused(format!(
                 "this needs --accept-loss. Start the nodes that are down instead, if you can: that loses nothing. {loss}"
@@ -75,7 +78,8 @@ impl Admin {
         Ok(format!("Shard {shard} is available again. {loss}"))
     }
 
-    /// Asks all running nodes. Fails if one of them does not respond, because it may have the best replica, or if one reaches a majority.
+    /// Asks all running nodes. Fails if one of them does not respond, because it may have the best replica, or if the shard
+    /// can still have a leader.
     async fn most_advanced_replica(&mut self, shard: ShardId) -> Result<Option<(MemberId, ReplicaEnd)>, String> {
         let me = self.node.peers().me();
         let running = self.node.membership().nodes().into_iter().filter(|node| node.is_running && node.member != me);
@@ -89,11 +93,8 @@ impl Admin {
             ));
         }
         responses.push((me, self.own_replica_end(shard.0)));
-        if let Some((member, _)) = responses.iter().find(|(_, response)| response["has_quorum"] == true) {
-            return Err(format!(
-                "node {} reaches its leader or a majority of its voters, so it needs no recovery",
-                self.name_of(*member)
-            ));
+        if responses.iter().any(|(_, response)| response["has_leader"] == true) {
+            return Err("it has a leader, so it needs no recovery".to_owned());
         }
         let end = |(member, mut response): (MemberId, Value)| {
             Some((member, serde_json::from_value(response["end"].take()).ok()?))
@@ -101,7 +102,21 @@ impl Admin {
         // A standby is usually far from the clients, so it is chosen only if it has more.
         let rank =
             |(member, end): &(MemberId, ReplicaEnd)| (end.term, end.index, !self.node.peers().is_standby(*member));
-        Ok(responses.into_iter().filter_map(end).max_by_key(rank))
+        let ends: Vec<_> = responses.into_iter().filter_map(end).collect();
+        let best = ends.iter().max_by_key(|it| rank(it));
+        // An older replica can have a configuration whose members have left the group.
+        let has_majority = best.is_some_and(|(_, end)| {
+            let [voters, outgoing] =
+                end.voters.clone().map(|it| it.into_iter().filter_map(MemberId::from_raw).collect());
+            let configuration = Configuration { voters, outgoing, ..Configuration::default() };
+            // A replica of an earlier epoch is fenced, and cannot vote.
+            epoch_of(Term(end.term)) == self.node.membership().epoch(shard)
+                && configuration.quorum(|voter| ends.iter().any(|(member, _)| *member == voter))
+        });
+        if has_majority {
+            return Err("a majority of its voters is running, so it needs no recovery".to_owned());
+        }
+        Ok(best.cloned())
     }
 
     /// The response to [`Request::Replica`].
@@ -109,20 +124,21 @@ impl Admin {
         if shard >= self.node.shards().table().shard_count() {
             return Value::Null;
         }
-        let (shard, log, membership) = (ShardId(shard), self.node.store().log(), self.node.membership());
+        let (shard, log, peers) = (ShardId(shard), self.node.store().log(), self.node.peers());
         let group = shard_group(shard);
         let view = self.node.groups().view(group).filter(|view| !view.configuration.is_empty());
-        let end = view.and_then(|_| log.status(group)).map(|status| ReplicaEnd {
+        let end = view.zip(log.status(group)).map(|(view, status)| ReplicaEnd {
+            voters: [view.configuration.voters, view.configuration.outgoing]
+                .map(|it| it.iter().map(|it| it.raw()).collect()),
             term: log.term(group, status.last).unwrap_or(status.compacted.1).0,
             index: status.last.0,
             written_ms: node::recovery::last_write_ms(log, group).ok().flatten(),
         });
-        // Only a replica knows whether its voters can still elect a leader.
-        let is_informed = self.node.groups().has_current_replica(shard) || self.node.groups().leader(shard).is_some();
-        json!({"has_quorum": is_informed && membership.has_quorum(group), "end": end})
+        let is_running = |leader| leader == peers.me() || peers.connected().contains(&leader);
+        json!({"has_leader": self.node.groups().leader(shard).is_some_and(is_running), "end": end})
     }
 
-    fn describe_loss(&self, shard: ShardId, survivor: Option<(MemberId, ReplicaEnd)>) -> String {
+    fn describe_loss(&self, shard: ShardId, survivor: Option<&(MemberId, ReplicaEnd)>) -> String {
         let text = match survivor {
             None => {
                 "No running node has a replica. Its queues keep their definitions and lose all messages.".to_owned()
@@ -138,7 +154,7 @@ impl Admin {
                 format!(
                     "The replica on node {} is kept. It ends with log entry {}{}.{} Messages that were confirmed after that entry are \
                      lost, and messages that were acknowledged after it are delivered again.",
-                    self.name_of(member),
+                    self.name_of(*member),
                     end.index,
                     time.unwrap_or_default(),
                     missing.unwrap_or_default()

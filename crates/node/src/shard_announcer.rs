@@ -1,4 +1,4 @@
-//! Tells all nodes about the shards that this node leads, once the cluster has shard records.
+//! Tells all nodes about the shards that this node leads, once the nodes outnumber the replication factor or shards have records.
 //!
 //! A node without a replica learns its leader from these announcements, and the planner learns that a move is complete.
 
@@ -18,7 +18,7 @@ const SIZE_TTL: Duration = Duration::from_secs(2);
 /// Runs until the node exits.
 pub(crate) async fn announce_shards(shards: Arc<Shards>) {
     let (peers, groups, mut changes) = (shards.peers(), shards.groups(), shards.membership().watch_placement());
-    while shards.membership().shard_map().rules().shards.is_empty() {
+    while !shards.membership().shard_map().needs_announcements() {
         if changes.changed().await.is_err() {
             return;
         }
@@ -50,7 +50,7 @@ fn status(shards: &Shards, shard: ShardId, sizes: &mut BTreeMap<ShardId, u64>) -
         term: view.term,
         committed: view.committed,
         configured_at: view.configured_at,
-        lagging: view.lagging_learners(),
+        lagging: view.lagging_members(),
         configuration: view.configuration,
         queues: load.queues(),
         bytes: *sizes.entry(shard).or_insert_with(|| shards.replica_bytes(shard).unwrap_or(0)),

@@ -103,12 +103,28 @@ impl ShardManager {
                 }
                 is_founded
             }
-            Step::Discard => self.delete_replica(group.close_fenced()).await,
+            Step::Discard if !self.may_discard() => false,
+            Step::Discard => {
+                let is_deleted = self.delete_replica(group.close_fenced()).await;
+                if is_deleted {
+                    tracing::warn!(%shard, "discarded this node's state of a shard that recover_shard has replaced");
+                }
+                is_deleted
+            }
             Step::Close => match groups.leader(shard).filter(|leader| *leader != self.shards.peers().me()) {
                 Some(leader) => self.delete_replica(group.close(leader).await).await,
                 None => false,
             },
         })
+    }
+
+    /// A fenced replica stays while the founder has the only copy of the new epoch, unless this node is to receive the second one.
+    fn may_discard(&self) -> bool {
+        let (membership, group) = (self.shards.membership(), shard_group(self.shard));
+        let announced = self.shards.table().announcement(self.shard);
+        let current = announced.filter(|it| epoch_of(it.status.term) == membership.epoch(self.shard));
+        current.is_some_and(|it| it.status.configuration.voters.len() > 1)
+            || membership.shard_map().voters(group).contains(&self.shards.peers().me())
     }
 
     async fn delete_replica(&self, closed: Option<ClosedGroup>) -> bool {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use broker::Broker;
 
-use crate::config::Config;
+use crate::config::{Config, MIN_REPLICAS};
 use crate::supervisor::Claim;
 
 /// How often the number of members is checked.
@@ -41,11 +41,13 @@ pub(crate) async fn wait(config: &Config, broker: &Broker, on_wait: impl FnOnce(
         return Ok(());
     }
     let needed = majority(config);
+    // With partial replication, a node can have its roles while a shard still has only its founder.
+    let has_voters = || broker.admin().placement()["voters"].as_u64() >= Some(needed.min(MIN_REPLICAS) as u64);
     let may_serve = || {
         needed == 1
             // An older member serves clients, so this node stores their messages and must not give way to another cluster.
             || broker.admin().durable_queue_count() > 0
-            || broker.node().membership().nodes().iter().filter(|node| node.has_assigned_roles && !node.is_standby).count() >= needed
+            || broker.node().membership().nodes().iter().filter(|node| node.has_assigned_roles && !node.is_standby).count() >= needed && has_voters()
     };
     if !may_serve() {
         tracing::info!(

@@ -92,11 +92,10 @@ pub struct GroupView {
 }
 
 impl GroupView {
-    /// On a leader, the learners that have not caught up.
-    pub fn lagging_learners(&self) -> Vec<MemberId> {
+    /// On a leader, the members that have not caught up.
+    pub fn lagging_members(&self) -> Vec<MemberId> {
         let is_behind = |matched: Index| matched.0 == 0 || matched.0 + crate::group::CAUGHT_UP < self.committed.0;
-        let learners = self.matched.iter().filter(|(member, _)| self.configuration.learners.contains(member));
-        learners.filter(|(_, matched)| is_behind(*matched)).map(|(member, _)| *member).collect()
+        self.matched.iter().filter(|(_, matched)| is_behind(*matched)).map(|(member, _)| *member).collect()
     }
 }
 

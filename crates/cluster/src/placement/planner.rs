@@ -13,6 +13,8 @@ use crate::member::{Configuration, MemberId};
 
 /// The most shards that one node copies at a time. Further copies would compete with its clients for the disk and the network.
 pub const MAX_INCOMING_MOVES: usize = 2;
+/// A node receives a shard only if it has room for this many times the shard's messages. Its log also holds metadata and dead space.
+const ROOM_PER_BYTE: u64 = 2;
 /// The weight of all queues of the cluster together, and likewise of all stored bytes.
 const WEIGHT_UNITS: u128 = 1 << 30;
 
@@ -23,7 +25,7 @@ pub struct ShardReport {
     pub epoch: Option<u64>,
     /// Its committed configuration.
     pub configuration: Configuration,
-    /// The learners that have not caught up.
+    /// The members that have not caught up.
     pub lagging: Vec<MemberId>,
     /// The number of its queues.
     pub queues: u64,
@@ -57,6 +59,8 @@ pub struct Planner<'a> {
     pub connected: &'a [MemberId],
     /// The members that have been down for so long that a move to them is cancelled.
     pub lost: &'a BTreeSet<MemberId>,
+    /// The disk space that each node can use before its alarm, if that is known.
+    pub room: &'a BTreeMap<MemberId, u64>,
     /// One element for each existing shard.
     pub reports: &'a BTreeMap<GroupId, ShardReport>,
     /// The pending recoveries.
@@ -143,7 +147,8 @@ impl Planner<'_> {
             nodes: record.next.clone(),
         };
         let mut shards: Vec<Shard> = records.iter().map(shard).collect();
-        targets::choose(self.rules, self.factor, self.eligible, self.members, &mut shards);
+        let reserves: Vec<MemberId> = self.members.iter().copied().filter(|it| !self.eligible.contains(it)).collect();
+        targets::choose(self.rules, self.factor, self.eligible, &reserves, self.connected, &mut shards);
         for (record, shard) in records.values_mut().zip(shards) {
             record.target = if shard.nodes.is_empty() { record.next.clone() } else { shard.nodes };
         }
@@ -151,28 +156,36 @@ impl Planner<'_> {
 
     /// Cancels the moves whose receivers have failed, and starts further ones. The shards with the fewest running replicas go first.
     fn start_moves(&self, records: &mut Records) {
-        let mut incoming: BTreeMap<MemberId, usize> = BTreeMap::new();
-        for record in records.values_mut() {
-            let receiver = record.incoming();
-            // A step that only removes replicas can wait for a learner that has failed.
+        // For each node, the sizes of the shards that it is copying.
+        let mut incoming: BTreeMap<MemberId, Vec<u64>> = BTreeMap::new();
+        let mut idle = Vec::new();
+        for (group, record) in records {
+            // A shard without a leader cannot move, and must not delay the others.
+            let Some(report) = self.reports.get(group).filter(|it| it.epoch == Some(record.epoch)) else { continue };
             let has_failed = |node: &MemberId| self.lost.contains(node) || !record.target.contains(node);
+            // A step that only removes replicas can wait for a learner that has failed.
             let is_stuck = |node: &MemberId| !self.is_healthy(*node) && has_failed(node);
-            match receiver {
+            match record.incoming() {
                 Some(node) if has_failed(&node) => record.next.clone_from(&record.replicas),
-                Some(node) => *incoming.entry(node).or_default() += 1,
+                Some(node) => incoming.entry(node).or_default().push(report.bytes),
                 None if record.next.iter().any(is_stuck) => record.next.clone_from(&record.replicas),
                 None => {}
             }
+            if record.founders.is_empty() && record.next == record.replicas {
+                idle.push((record, report));
+            }
         }
-        let is_idle = |record: &&mut ShardRecord| record.founders.is_empty() && record.next == record.replicas;
-        let mut idle: Vec<_> = records.iter_mut().map(|(group, record)| (record, self.reports.get(group))).collect();
-        idle.retain(|(record, report)| is_idle(record) && report.is_some_and(|it| it.epoch == Some(record.epoch)));
         idle.sort_by_key(|(record, _)| record.replicas.iter().filter(|node| self.is_healthy(**node)).count());
-        for (record, _) in idle {
-            let has_room = |node: &MemberId| incoming.get(node).is_none_or(|count| *count < MAX_INCOMING_MOVES);
-            if let Some(next) = self.next_step(record, has_room) {
+        for (record, report) in idle {
+            let has_room = |node: &MemberId| {
+                let copying = incoming.get(node).map_or(&[][..], Vec::as_slice);
+                let needed = copying.iter().fold(report.bytes, |sum, it| sum.saturating_add(*it));
+                copying.len() < MAX_INCOMING_MOVES
+                    && self.room.get(node).is_none_or(|room| needed <= room / ROOM_PER_BYTE)
+            };
+            if let Some(next) = self.next_step(record, report, has_room) {
                 record.next = next;
-                record.incoming().into_iter().for_each(|node| *incoming.entry(node).or_default() += 1);
+                record.incoming().into_iter().for_each(|node| incoming.entry(node).or_default().push(report.bytes));
             }
         }
     }
@@ -182,8 +195,13 @@ impl Planner<'_> {
     }
 
     /// The replicas after one step towards the target: a step copies the shard to at most one node. It gives up a running replica only
-    /// if all remaining ones are running.
-    fn next_step(&self, record: &ShardRecord, has_room: impl Fn(&MemberId) -> bool) -> Option<Vec<MemberId>> {
+    /// if all remaining ones are running and have caught up.
+    fn next_step(
+        &self,
+        record: &ShardRecord,
+        report: &ShardReport,
+        has_room: impl Fn(&MemberId) -> bool,
+    ) -> Option<Vec<MemberId>> {
         let ShardRecord { replicas, target, .. } = record;
         let mut missing = target.iter().filter(|node| !replicas.contains(node)).peekable();
         let mut next = replicas.clone();
@@ -196,6 +214,8 @@ impl Planner<'_> {
         next.retain(|node| !surplus.contains(node));
         next.sort_unstable();
         let is_running = |node: &MemberId| self.connected.contains(node);
-        (next.iter().all(is_running) || !surplus.iter().any(is_running)).then_some(next)
+        let is_current =
+            |node: &MemberId| is_running(node) && !(replicas.contains(node) && report.lagging.contains(node));
+        (next.iter().all(is_current) || !surplus.iter().any(is_running)).then_some(next)
     }
 }

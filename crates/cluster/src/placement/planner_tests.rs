@@ -16,6 +16,7 @@ struct Model {
     /// These members are down, and have exceeded `cluster.replace_after`.
     down: BTreeSet<MemberId>,
     shrunk: BTreeSet<MemberId>,
+    room: BTreeMap<MemberId, u64>,
     reports: BTreeMap<GroupId, ShardReport>,
     recoveries: BTreeMap<GroupId, Recovery>,
     rng: SimRng,
@@ -36,6 +37,7 @@ impl Model {
             members,
             down: BTreeSet::new(),
             shrunk: BTreeSet::new(),
+            room: BTreeMap::new(),
             reports: (1..=12).map(|group| (GroupId(group), report.clone())).collect(),
             recoveries: BTreeMap::new(),
             rng: SimRng::new(seed),
@@ -62,13 +64,16 @@ impl Model {
             eligible: &self.eligible(),
             connected: &connected,
             lost: &self.down,
+            room: &self.room,
             reports: &self.reports,
             recoveries: &std::mem::take(&mut self.recoveries),
             is_plan_outdated,
         };
         self.rules.shards = planner.next_records().expect("all configurations are known");
         for node in &self.members {
-            let incoming = self.rules.shards.values().filter(|record| record.incoming() == Some(*node));
+            let led =
+                self.rules.shards.iter().filter(|(it, _)| self.reports.get(it).is_some_and(|it| it.epoch.is_some()));
+            let incoming = led.filter(|(_, record)| record.incoming() == Some(*node));
             assert!(incoming.count() <= MAX_INCOMING_MOVES);
         }
         for (group, record) in &self.rules.shards {
@@ -79,7 +84,10 @@ impl Model {
             if !record.founders.is_empty() {
                 report.configuration = Configuration::of_voters(record.founders.iter().copied());
                 report.epoch = Some(record.epoch);
-            } else if self.rng.one_in(3) && record.incoming().is_none_or(|node| connected.contains(&node)) {
+            } else if report.epoch.is_some()
+                && self.rng.one_in(3)
+                && record.incoming().is_none_or(|node| connected.contains(&node))
+            {
                 let next = if record.next.is_empty() { &self.members } else { &record.next };
                 self.copies += next.iter().filter(|node| !report.configuration.contains(**node)).count();
                 report.configuration = Configuration::of_voters(next.iter().copied());
@@ -146,6 +154,45 @@ fn a_shard_keeps_absent_replicas_if_nothing_can_replace_them() {
     model.converge();
     assert!(model.rules.shards.values().all(|record| record.replicas.len() == 3));
     assert_eq!(model.counts(true)[2..], [12, 12]);
+}
+
+#[test]
+fn a_shrunk_node_restores_the_factor_as_a_last_resort() {
+    let mut model = Model::new(4, 3, 6);
+    model.shrunk = [member(4)].into();
+    model.converge();
+    assert_eq!(model.counts(true), [12, 12, 12, 0]);
+    model.down = [member(1)].into();
+    model.converge();
+    assert_eq!(model.counts(true), [0, 12, 12, 12]);
+}
+
+#[test]
+fn moves_wait_for_disk_space_and_not_for_shards_without_a_leader() {
+    let mut model = Model::new(3, 3, 7);
+    model.members.push(member(4));
+    model.room.insert(member(4), 1999);
+    (0..20).for_each(|round| model.step(round == 0));
+    assert!(model.rules.shards.values().all(|record| record.incoming().is_none()));
+    model.room.clear();
+    model.reports.values_mut().for_each(|report| report.lagging = vec![member(4)]);
+    (0..20).for_each(|_| model.step(false));
+    for (group, report) in &mut model.reports {
+        report.lagging.clear();
+        report.epoch.take_if(|_| model.rules.shards[group].incoming().is_some());
+    }
+    (0..200).for_each(|_| model.step(false));
+    assert_eq!(model.counts(true)[3], 9 - MAX_INCOMING_MOVES);
+}
+
+#[test]
+fn no_running_replica_is_given_up_while_a_remaining_one_lags() {
+    let mut model = Model::new(5, 3, 8);
+    model.reports.values_mut().for_each(|report| report.lagging = vec![member(1)]);
+    (0..50).for_each(|round| model.step(round == 0));
+    for record in model.rules.shards.values() {
+        assert_eq!(record.replicas.len(), if record.target.contains(&member(1)) { 5 } else { 3 });
+    }
 }
 
 #[test]

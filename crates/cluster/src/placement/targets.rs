@@ -40,10 +40,18 @@ struct Targets<'a> {
     loads: BTreeMap<MemberId, [u64; 2]>,
 }
 
-/// Gives each shard `factor` of the `eligible` nodes, sorted. If there are too few, a shard keeps its replicas among the other `members`.
-pub(super) fn choose(rules: &Rules, factor: usize, eligible: &[MemberId], members: &[MemberId], shards: &mut [Shard]) {
+/// Gives each shard `factor` of the `eligible` nodes, sorted. If there are too few, it gets `reserves`: first those that are
+/// `running`, and then its current replicas.
+pub(super) fn choose(
+    rules: &Rules,
+    factor: usize,
+    eligible: &[MemberId],
+    reserves: &[MemberId],
+    running: &[MemberId],
+    shards: &mut [Shard],
+) {
     let mut targets = Targets { rules, loads: eligible.iter().map(|node| (*node, [0; 2])).collect() };
-    let mut reserves = Vec::new();
+    let mut fallbacks = Vec::new();
     for shard in shards.iter_mut() {
         let current = std::mem::take(&mut shard.nodes);
         for &node in eligible {
@@ -51,7 +59,10 @@ pub(super) fn choose(rules: &Rules, factor: usize, eligible: &[MemberId], member
                 targets.add(shard, node);
             }
         }
-        reserves.push(current.into_iter().filter(|node| members.contains(node) && !eligible.contains(node)));
+        let mut fallback: Vec<_> =
+            reserves.iter().copied().filter(|it| running.contains(it) || current.contains(it)).collect();
+        fallback.sort_by_key(|node| (!running.contains(node), !current.contains(node)));
+        fallbacks.push(fallback);
     }
     // One replica per round, so that each choice sees the effect of the earlier ones on all shards.
     while shards.iter_mut().fold(false, |changed, shard| targets.approach_factor(shard, factor) || changed) {}
@@ -59,8 +70,8 @@ pub(super) fn choose(rules: &Rules, factor: usize, eligible: &[MemberId], member
     for class in [1, 0] {
         while targets.improve_balance(shards, class) {}
     }
-    for (shard, reserve) in shards.iter_mut().zip(reserves) {
-        shard.nodes.extend(reserve.take(factor.saturating_sub(shard.nodes.len())));
+    for (shard, fallback) in shards.iter_mut().zip(fallbacks) {
+        shard.nodes.extend(fallback.into_iter().take(factor.saturating_sub(shard.nodes.len())));
         shard.nodes.sort_unstable();
     }
 }

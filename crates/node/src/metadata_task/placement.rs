@@ -80,7 +80,8 @@ impl ReplicatedMetadata {
             ops.extend(self.standby_change());
             if ops.is_empty() {
                 let (own, stored) = (&self.settings.placement, &self.placement.stored);
-                ops = planning::changes(&self.shards, stored, &published.scale(own, stored));
+                let disk_free_limit = self.settings.disk_free_limit_bytes.bytes();
+                ops = planning::changes(&self.shards, stored, &published.scale(own, stored), disk_free_limit);
             }
         }
         for op in ops {

@@ -17,7 +17,7 @@ use super::stored::{StoredPlacement, raw, request_recovery, request_replan, set_
 const SHARDS_PER_NODE: u32 = 4;
 
 /// The changes of one planning step. The caller leads the metadata, and has applied its earlier changes.
-pub(crate) fn changes(shards: &Shards, stored: &StoredPlacement, scale: &Scale) -> Vec<AdminOp> {
+pub(crate) fn changes(shards: &Shards, stored: &StoredPlacement, scale: &Scale, disk_free_limit: u64) -> Vec<AdminOp> {
     let (peers, map) = (shards.peers(), shards.membership().shard_map());
     let members = map.rules().without_standbys(&peers.members());
     let is_partial = members.len() > scale.factor;
@@ -34,7 +34,11 @@ pub(crate) fn changes(shards: &Shards, stored: &StoredPlacement, scale: &Scale) 
     let is_eligible = |node: &MemberId| !stored.shrunk.contains(node) && (connected.contains(node) || may_return(node));
     let eligible: Vec<MemberId> = members.iter().copied().filter(is_eligible).collect();
     let inputs = if is_partial { plan_inputs(map.rules(), scale.factor, &eligible) } else { Value::Null };
+    let store = shards.store();
+    let free_bytes = peers.list().into_iter().filter_map(|peer| Some((peer.member, peer.free_bytes?)));
+    let free_bytes = free_bytes.chain(store.fs().free_bytes(store.dir()).map(|bytes| (peers.me(), bytes)));
     let planner = Planner {
+        room: &free_bytes.map(|(node, bytes)| (node, bytes.saturating_sub(disk_free_limit))).collect(),
         rules: map.rules(),
         factor: scale.factor,
         shards: count,
@@ -68,7 +72,7 @@ fn plan_inputs(rules: &Rules, factor: usize, eligible: &[MemberId]) -> Value {
     json!({"factor": factor, "nodes": raw(eligible), "zones": zones, "leaders": leaders})
 }
 
-/// Leaders announce their shards from the first record on. Before that, this node has all replicas.
+/// Until its leader has announced a shard, the report comes from the local replica and starts no move.
 fn report(shards: &Shards, shard: ShardId) -> ShardReport {
     let (groups, has_leader) = (shards.groups(), shards.groups().leader(shard).is_some());
     if let Some(announced) = shards.table().announcement(shard) {

@@ -253,7 +253,13 @@ impl Membership {
             // Until this node knows the placement, any non-voting replica may still be waiting for its vote.
             let voters =
                 map.assignments.get(group.0 as usize).map_or_else(|| self.peers.members(), |it| it.voters.clone());
-            (self.configuration(group), voters, map.replicas(group))
+            // A node that a shard has yet to move to lacks its role.
+            let target = map.rules.partial_record(group, &map.members).into_iter().flat_map(|it| it.target.clone());
+            (
+                self.configuration(group),
+                voters,
+                map.replicas(group).map(|it| it.into_iter().chain(target).collect::<Vec<_>>()),
+            )
         };
         let groups: Vec<_> = self.groups.ids().map(with_roles).collect();
         let leaders: Vec<_> = self.groups.table().shard_ids().filter_map(|shard| self.groups.leader(shard)).collect();

@@ -244,7 +244,9 @@ pub(crate) fn quorum_response(groups: &Groups, map: &ShardMap, request: &[u8]) -
     // A node with outdated metadata could name a shard that has moved to the member since.
     let is_elsewhere = |group: GroupId| {
         let shard = durable::group_shard(group).filter(|_| groups.has_lease(durable::METADATA));
-        shard.is_some_and(|shard| map.has_replica(shard, member) == Some(false))
+        // A cancelled move can leave its receiver in the configuration.
+        let is_outside = |shard| groups.configuration(shard).is_some_and(|it| !it.contains(member));
+        shard.is_some_and(|shard| map.has_replica(shard, member) == Some(false) && is_outside(shard))
     };
     let healthy = groups.ids().filter(|group| has_quorum(group) || is_elsewhere(*group)).map(|group| group.0);
     let count = SHARD_COUNT_FLAG + groups.table().shard_count();

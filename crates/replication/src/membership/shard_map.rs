@@ -22,6 +22,15 @@ impl ShardMap {
         self.rules.shards.keys().any(|group| self.rules.partial_record(*group, &self.members).is_some())
     }
 
+    /// Whether leaders announce their shards. The first plan already needs that, because a new node has no replicas.
+    pub fn needs_announcements(&self) -> bool {
+        !self.rules.shards.is_empty() || self.outnumbers_factor()
+    }
+
+    fn outnumbers_factor(&self) -> bool {
+        self.rules.factor.is_some_and(|factor| self.rules.without_standbys(&self.members).len() > factor)
+    }
+
     /// The rules from which the map was computed.
     pub fn rules(&self) -> &Rules {
         &self.rules
@@ -32,10 +41,15 @@ impl ShardMap {
         self.rules.partial_record(shard_group(shard), &self.members)
     }
 
+    /// The desired voters of a group. The list is empty until the placement is known.
+    pub fn voters(&self, group: GroupId) -> &[MemberId] {
+        self.assignments.get(group.0 as usize).map_or(&[], |assignment| &assignment.voters)
+    }
+
     /// The voters that the record of a shard implies. The result is empty if every member stores the shard.
     pub(super) fn assigned_voters(&self, shard: ShardId) -> Configuration {
-        let assignment = self.partial_record(shard).and(self.assignments.get(shard_group(shard).0 as usize));
-        Configuration::of_voters(assignment.into_iter().flat_map(|it| it.voters.iter().copied()))
+        let voters = self.partial_record(shard).map_or(&[][..], |_| self.voters(shard_group(shard)));
+        Configuration::of_voters(voters.iter().copied())
     }
 
     /// The nodes that must start a new shard, or a new epoch of a shard.
@@ -56,8 +70,7 @@ impl ShardMap {
         self.assignments.get(group.0 as usize)?;
         let Self { members, rules, .. } = self;
         let Some(record) = rules.partial_record(group, members) else {
-            let awaits_plan = rules.factor.is_some_and(|factor| rules.without_standbys(members).len() > factor);
-            return (group == METADATA || !awaits_plan).then(|| members.clone());
+            return (group == METADATA || !self.outnumbers_factor()).then(|| members.clone());
         };
         let standbys = members.iter().filter(|node| rules.standbys.contains(node) && !record.next.contains(node));
         Some(record.next.iter().chain(standbys).copied().collect())

@@ -60,7 +60,7 @@ pub struct PeerState {
     /// The resource alarms in that message.
     pub(crate) alarms: u8,
     /// The free disk space in that message, less what [`Peers::claim_disk_space`] has claimed since.
-    pub(crate) free_bytes: Option<u64>,
+    pub free_bytes: Option<u64>,
     /// When it will be declared dead. `None` while it is up, and after that declaration.
     dead_at: Option<Duration>,
     /// When its last link ended.

@@ -20,7 +20,7 @@ pub struct ShardStatus {
     pub configuration: Configuration,
     /// The index of the entry that created `configuration`.
     pub configured_at: Index,
-    /// The learners that have not caught up.
+    /// The members that have not caught up.
     pub lagging: Vec<MemberId>,
     /// The number of queues and streams.
     pub queues: u64,

@@ -65,7 +65,7 @@ pub(crate) use log_layout::{Layout, TimeFormat};
 pub(crate) use plugin_listeners::{TcpPlugin, WebPlugin};
 pub(crate) use settings::{
     Cleanup, ClusterTls, Config, DiskLimit, HttpAddress, HttpsConfig, LogConfig, LogFormat, LogLevel, LogOutput,
-    ManagementConfig, PeerDiscovery, PrometheusConfig, Rotation, SocketOptions,
+    MIN_REPLICAS, ManagementConfig, PeerDiscovery, PrometheusConfig, Rotation, SocketOptions,
 };
 #[cfg(test)]
 pub(crate) use settings::{Period, Schedule};

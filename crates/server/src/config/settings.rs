@@ -420,7 +420,7 @@ pub(crate) struct ClusterTls {
 }
 
 /// With fewer a confirmed message could be lost with one node.
-pub(super) const MIN_REPLICAS: usize = 3;
+pub(crate) const MIN_REPLICAS: usize = 3;
 
 /// The virtual hosts and the user that a node without data begins with.
 #[derive(Clone, PartialEq)]
