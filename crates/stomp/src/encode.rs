@@ -28,10 +28,10 @@ impl<'a> FrameWriter<'a> {
     }
 
     /// Writes an escaped header. A header is omitted if it contains NUL, which has no escape and would end the frame for
-    /// many clients. `content-length` is omitted too, because the writer adds its own.
+    /// many clients. An empty name is omitted because the grammar forbids it, and `content-length` because the writer adds its own.
     pub fn header(&mut self, name: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
         let (name, value) = (name.as_ref(), value.as_ref());
-        if name.contains(&0) || value.contains(&0) || name == b"content-length" {
+        if name.is_empty() || name.contains(&0) || value.contains(&0) || name == b"content-length" {
             return;
         }
         self.escaped(name);
@@ -126,6 +126,7 @@ mod tests {
         writer.header("a:b", "\n\n\\\r");
         writer.header("nul", "\0ERROR");
         writer.header("content-length", "9");
+        writer.header("", "unnamed");
         writer.finish(b"");
         assert_eq!(out, "MESSAGE\na\\cb:\\n\\n\\\\\\r\n\n\0\n");
     }
