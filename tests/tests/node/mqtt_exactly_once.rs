@@ -182,6 +182,24 @@ fn the_exchange_of_a_message_that_has_left_its_queue_is_released() {
 }
 
 #[test]
+fn a_repeated_message_keeps_its_qos_after_its_subscription_has_changed() {
+    let node = start("");
+    for (old_qos, new_qos) in [(2, None), (2, Some(1)), (2, Some(0)), (1, Some(0))] {
+        let mut till = Connect::persistent("till").to(&node).subscribed("payments", old_qos);
+        pay(&node, "charge", 2);
+        let sent = till.peek();
+        match new_qos {
+            Some(qos) => till.try_subscribe("payments", qos),
+            None => till.unsubscribe("payments"),
+        };
+        till.hang_up();
+        let mut till = Connect::persistent("till").to(&node);
+        assert_eq!(till.receive(), Publish { dup: true, ..sent });
+        till.disconnect();
+    }
+}
+
+#[test]
 fn a_pubrec_that_precedes_the_repeated_publish_does_not_duplicate_the_message() {
     let mut node = start("");
     for crashes in [false, true] {

@@ -324,9 +324,11 @@ impl Adapter<'_> {
                 Property::SubscriptionId(id).encode(&mut properties);
             }
         }
-        let qos = granted.filter(|_| !topic.is_empty()).ok_or(Outcome::Ack)?.min(stored.qos);
+        let granted = granted.filter(|_| !topic.is_empty()).ok_or(Outcome::Ack)?;
         let packet_id =
             place.filter(|_| queue == Some(1)).map(|(_, it)| (it.0 % u64::from(LAST_DERIVED_ID)) as u16 + 1);
+        let qos = packet_id.filter(|_| delivered.redelivered).map_or(granted, |id| granted.max(self.resent_qos(id)));
+        let qos = qos.min(stored.qos);
         if let Some((state, id)) = self.mqtt.exactly_once.as_mut().zip(packet_id) {
             if !delivered.redelivered {
                 state.delivered_before.clear();

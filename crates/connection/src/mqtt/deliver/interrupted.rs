@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use metadata::mqtt::MqttOp;
-use mqtt::{Ack, AckKind, Reason};
+use mqtt::{Ack, AckKind, Qos, Reason};
 use queue::Message;
 use session::Delivered;
 
@@ -35,6 +35,13 @@ impl Adapter<'_> {
             let (client_id, connection) = (self.mqtt.client_id.clone(), Some(self.session.handle().id.0));
             propose(self.session, MqttOp::SaveInterrupted { client_id, connection, packet_ids }, None);
         }
+    }
+
+    /// The lowest QoS with which the QoS 1 queue repeats a message. Its exchange continues even if the subscription has changed or ended
+    /// (MQTT-3.10.4-3 and MQTT-4.4.0-1).
+    pub(super) fn resent_qos(&self, packet_id: u16) -> Qos {
+        let is_interrupted = self.mqtt.exactly_once.as_ref().is_some_and(|it| it.interrupted.contains(&packet_id));
+        if is_interrupted { Qos::ExactlyOnce } else { Qos::AtLeastOnce }
     }
 
     /// Handles a PUBREC that is not expected. Returns whether its PUBREL waits, because the session's queue may still repeat the
