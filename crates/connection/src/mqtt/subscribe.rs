@@ -136,7 +136,7 @@ impl Adapter<'_> {
             Some((filter.clone(), Some(SubscriptionOptions::from_byte(options.flags, options.id).ok()?)))
         });
         let mut request = Request::new(Kind::Resume, 0, shared.collect());
-        let (topology, mapping) = (self.session.vhost().read(), mapping(&self.mqtt.node));
+        let (topology, mapping, mut own) = (self.session.vhost().read(), mapping(&self.mqtt.node), Vec::new());
         for (index, name) in session_queues(&self.mqtt.client_id).iter().enumerate() {
             let (Some(queue), Ok(name)) = (topology.find_queue(name), Name::new(name)) else { continue };
             for binding in topology
@@ -145,7 +145,7 @@ impl Adapter<'_> {
             {
                 let mut filter = String::new();
                 mapping.keys.filter(binding.routing_key, &mut filter);
-                self.mqtt.subscriptions.set(&filter, Some(binding_options(index, binding.arguments)));
+                own.push((filter, binding_options(index, binding.arguments)));
             }
             request.actions.push_back(if may_have_consumer && index == 1 {
                 Action::AwaitRelease(name, deadline)
@@ -154,6 +154,7 @@ impl Adapter<'_> {
             });
         }
         drop(topology);
+        self.mqtt.subscriptions.restore(own);
         for (filter, after) in self.session.vhost().mqtt().retained_cursors(&self.mqtt.client_id).into_iter().flatten()
         {
             // The record also exists for a subscription that has ended, so that it is cleared.

@@ -50,6 +50,15 @@ impl Subscriptions {
         self.position(filter).ok().map(|index| self.own[index].options)
     }
 
+    /// Adds the subscriptions of a resumed session. A later one replaces an earlier one with the same filter.
+    pub(super) fn restore(&mut self, mut all: Vec<(String, SubscriptionOptions)>) {
+        // In this order, each one is appended. Insertions would take quadratic time.
+        all.sort_by_cached_key(|(filter, _)| (!topic::is_valid_name(filter), filter.clone()));
+        for (filter, options) in all {
+            self.set(&filter, Some(options));
+        }
+    }
+
     /// Adds or replaces a subscription that is not shared, or removes it if there are no options.
     pub(super) fn set(&mut self, filter: &str, options: Option<SubscriptionOptions>) {
         let previous = match (self.position(filter), options) {
