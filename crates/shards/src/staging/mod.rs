@@ -82,8 +82,8 @@ pub struct Staging {
     data: Vec<u8>,
     /// See [`Staging::extra_copies`].
     extra_copies: u64,
-    /// By shard, up to the highest one that the connection has used.
-    stages: Vec<Stage>,
+    /// By shard, up to the highest one that the connection has used. Most connections use only one or two of them.
+    stages: Vec<Option<Box<Stage>>>,
     /// Whether any stage has an op. Most turns only handle events.
     staged: bool,
     next_number: u64,
@@ -112,13 +112,13 @@ impl Staging {
         if shard.index() >= self.stages.len() {
             self.add_stages(shard.index() + 1);
         }
-        &mut self.stages[shard.index()]
+        self.stages[shard.index()].get_or_insert_default()
     }
 
     #[cold]
     fn add_stages(&mut self, count: usize) {
         self.stages.reserve_exact(count - self.stages.len());
-        self.stages.resize_with(count, Stage::default);
+        self.stages.resize_with(count, || None);
     }
 
     /// Allocates the turn's buffer with this capacity, unless it exists.
@@ -270,17 +270,17 @@ impl Staging {
         }
         // A single shard takes the turn's buffer. Otherwise the in-memory shards share it, and a durable shard gets a copy of its
         // part, because its batch is written to the log.
-        let busy = |stage: &&Stage| !stage.ops.is_empty();
-        let sole = self.stages.iter().filter(busy).count() == 1;
-        let durable = self.stages.iter().skip(shards.table().memory_slots().len()).any(|stage| busy(&stage));
+        let is_busy = |stage: &Option<Box<Stage>>| stage.as_ref().is_some_and(|stage| !stage.ops.is_empty());
+        let sole = self.stages.iter().filter(|stage| is_busy(stage)).count() == 1;
+        let durable = self.stages.iter().skip(shards.table().memory_slots().len()).any(is_busy);
         let mut shared: Option<Bytes> = None;
         for shard in 0..self.stages.len() {
-            if self.stages[shard].ops.is_empty() {
+            if !is_busy(&self.stages[shard]) {
                 continue;
             }
             let index = ShardSlot::from_index(shard);
             self.register(index, shards, handle);
-            let stage = &mut self.stages[shard];
+            let stage = self.stages[shard].get_or_insert_default();
             let ops = std::mem::take(&mut stage.ops);
             stage.expected_ops = ops.len().min(MAX_EXPECTED_OPS);
             let own = std::mem::take(&mut stage.own);
@@ -322,7 +322,7 @@ impl Staging {
     /// Unregisters the connection from all shards, after its last flush.
     pub fn unregister(&mut self, shards: &Shards) {
         for (shard, stage) in self.stages.iter_mut().enumerate() {
-            if std::mem::take(&mut stage.registered) {
+            if stage.as_mut().is_some_and(|stage| std::mem::take(&mut stage.registered)) {
                 let shard = ShardSlot::from_index(shard);
                 shards.mailbox(shard).send(ShardInput::Client(ClientInput::Unregister(self.connection)));
             }
