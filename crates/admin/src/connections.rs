@@ -122,13 +122,22 @@ impl Admin {
 
     /// Queries the channels and consumers of all open connections of this node.
     pub(crate) async fn describe(&self) -> Vec<Described> {
+        let mut all = Vec::new();
+        self.describe_each(|handle, _, description| all.push((Arc::clone(handle), description))).await;
+        all
+    }
+
+    /// Like [`Self::describe`], but keeps only one batch of descriptions in memory.
+    pub(crate) async fn describe_each(
+        &self,
+        mut each: impl FnMut(&Arc<ConnectionHandle>, &ConnectionInfo, Description),
+    ) {
         let mut handles = self.node.connections().all();
         handles.retain(|handle| handle.info.get().is_some());
         if self.node.settings().reverse_dns_lookups {
             let peers = handles.iter().filter_map(|handle| Some(handle.info.get()?.peer.ip())).collect();
             self.shared.host_names.refresh(peers).await;
         }
-        let mut all = Vec::with_capacity(handles.len());
         for some in handles.chunks(DESCRIBE_BATCH) {
             let asked: Vec<_> = some
                 .iter()
@@ -140,12 +149,11 @@ impl Admin {
                 .collect();
             let deadline = Instant::now() + DESCRIBE_TIMEOUT;
             for (handle, answered) in asked {
-                if let Ok(Ok(description)) = timeout_at(deadline, answered).await {
-                    all.push((Arc::clone(handle), description));
+                if let (Ok(Ok(description)), Some(info)) = (timeout_at(deadline, answered).await, handle.info.get()) {
+                    each(handle, info, description);
                 }
             }
         }
-        all
     }
 
     /// All open connections of all nodes, each node's oldest first.
@@ -156,9 +164,13 @@ impl Admin {
 
     /// The open connections of this node, oldest first.
     pub async fn own_connections(&self) -> Vec<Connection> {
-        let described = self.describe().await;
-        let open = described.iter().filter_map(|(handle, description)| Some((handle, handle.info.get()?, description)));
-        open.map(|(handle, info, description)| self.connection_row(handle, info, description)).collect()
+        let mut rows = Vec::new();
+        self.each_own_connection(|row| rows.push(row)).await;
+        rows
+    }
+
+    pub(crate) async fn each_own_connection(&self, mut each: impl FnMut(Connection)) {
+        self.describe_each(|handle, info, description| each(self.connection_row(handle, info, &description))).await;
     }
 
     fn connection_row(
@@ -213,17 +225,16 @@ impl Admin {
 
     /// All channels of all nodes.
     pub async fn channels(&mut self) -> Vec<Row> {
-        let own = self.own_channels().await;
+        let mut own = Vec::new();
+        self.each_own_channel(|row| own.push(row)).await;
         self.with_others(own, &Request::Channels).await
     }
 
-    pub(crate) async fn own_channels(&self) -> Vec<Row> {
-        let mut rows = Vec::new();
-        for (handle, description) in self.describe().await {
-            let Some(info) = handle.info.get() else { continue };
-            rows.extend(description.channels.iter().map(|channel| self.channel_row(handle.id.0, info, channel)));
-        }
-        rows
+    pub(crate) async fn each_own_channel(&self, mut each: impl FnMut(Row)) {
+        self.describe_each(|handle, info, description| {
+            description.channels.iter().for_each(|channel| each(self.channel_row(handle.id.0, info, channel)));
+        })
+        .await;
     }
 
     fn channel_row(&self, connection: u64, info: &ConnectionInfo, channel: &ChannelDescription) -> Row {

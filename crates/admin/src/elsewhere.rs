@@ -15,6 +15,7 @@ use tokio::time::timeout;
 
 use crate::Admin;
 use crate::administration::Administration;
+use crate::json_rows::{RowWriter, read_rows};
 use crate::request::Request;
 
 /// The timeout of a request. It exceeds the time that the other node waits for its connections.
@@ -88,14 +89,17 @@ impl Admin {
 
     /// Sends a request to all other nodes. A node that is down or times out is added to [`Admin::silent_nodes`].
     pub(crate) async fn ask_others(&mut self, request: &Request) -> Vec<Value> {
+        self.request_others(request).await.iter().filter_map(|(_, bytes)| serde_json::from_slice(bytes).ok()).collect()
+    }
+
+    async fn request_others(&mut self, request: &Request) -> Vec<(MemberId, Vec<u8>)> {
         let is_quick = self.is_in_a_hurry || matches!(request, Request::Group { .. });
         let others = self.node.membership().nodes().into_iter().filter(|node| node.member != self.node.peers().me());
         let has_timed_out = |name: &String| self.is_in_a_hurry && self.silent.contains(name);
         let (others, down): (Vec<_>, Vec<_>) = others.partition(|node| node.is_running && !has_timed_out(&node.name));
         self.silent.extend(down.into_iter().map(|node| node.name));
         let others = others.into_iter().map(|node| (node.member, node.name)).collect();
-        let responses = self.ask_nodes(others, request, if is_quick { SHORT_TIMEOUT } else { TIMEOUT }).await;
-        responses.into_iter().map(|(_, response)| response).collect()
+        self.request_nodes(others, request, if is_quick { SHORT_TIMEOUT } else { TIMEOUT }).await
     }
 
     /// Sends a request to these nodes concurrently. A node that times out is added to [`Admin::silent_nodes`].
@@ -105,15 +109,35 @@ impl Admin {
         request: &Request,
         limit: Duration,
     ) -> Vec<(MemberId, Value)> {
-        let request = request.encode();
+        let responses = self.request_nodes(nodes, request, limit).await.into_iter();
+        responses.filter_map(|(member, bytes)| Some((member, serde_json::from_slice(&bytes).ok()?))).collect()
+    }
+
+    async fn request_nodes(
+        &mut self,
+        nodes: Vec<(MemberId, String)>,
+        request: &Request,
+        limit: Duration,
+    ) -> Vec<(MemberId, Vec<u8>)> {
+        let (needs_probe, request) = (request.is_long_listing() && limit < TIMEOUT, request.encode());
         let send = |&(member, _): &(MemberId, String)| {
             let (peers, request) = (Arc::clone(self.node.peers()), PeerRequest::Admin(request.clone()));
-            tokio::spawn(async move { timeout(limit, peers.request(member, request)).await.ok().flatten() })
+            tokio::spawn(async move {
+                // A long listing can take seconds. The limit then applies to a cheap request, which detects a stalled node.
+                let probe = PeerRequest::Admin(Request::Progress.encode());
+                tokio::select! {
+                    biased;
+                    Err(_) = timeout(limit, peers.request(member, probe)), if needs_probe => None,
+                    response = timeout(if needs_probe { TIMEOUT } else { limit }, peers.request(member, request)) => {
+                        response.ok().flatten()
+                    }
+                }
+            })
         };
         let pending: Vec<_> = nodes.iter().map(send).collect();
         let mut responses = Vec::new();
         for ((member, name), response) in nodes.into_iter().zip(pending) {
-            match response.await.ok().flatten().and_then(|bytes| serde_json::from_slice(&bytes).ok()) {
+            match response.await.ok().flatten() {
                 Some(response) => responses.push((member, response)),
                 None => self.silent.push(name),
             }
@@ -121,12 +145,16 @@ impl Admin {
         responses
     }
 
+    /// Visits the rows that the other nodes return for a request.
+    pub(crate) async fn each_of_others<T: DeserializeOwned>(&mut self, request: &Request, mut each: impl FnMut(T)) {
+        for (_, response) in self.request_others(request).await {
+            read_rows(&response, &mut each);
+        }
+    }
+
     /// Appends the rows that the other nodes return for a request.
     pub(crate) async fn with_others<T: DeserializeOwned>(&mut self, mut rows: Vec<T>, request: &Request) -> Vec<T> {
-        for response in self.ask_others(request).await {
-            let Value::Array(items) = response else { continue };
-            rows.extend(items.into_iter().filter_map(|item| serde_json::from_value(item).ok()));
-        }
+        self.each_of_others(request, |row| rows.push(row)).await;
         rows
     }
 
@@ -141,11 +169,19 @@ impl Admin {
         &self.silent
     }
 
-    async fn respond(&mut self, request: Request) -> Value {
-        match request {
-            Request::Connections => json!(self.own_connections().await),
+    async fn respond(&mut self, request: Request) -> Vec<u8> {
+        let response = match request {
+            Request::Connections => {
+                let mut rows = RowWriter::new();
+                self.each_own_connection(|row| rows.push(&row)).await;
+                return rows.finish();
+            }
             Request::ConnectionNames => json!(self.own_connection_names()),
-            Request::Channels => json!(self.own_channels().await),
+            Request::Channels => {
+                let mut rows = RowWriter::new();
+                self.each_own_channel(|row| rows.push(&row)).await;
+                return rows.finish();
+            }
             Request::Sessions => json!(self.own_sessions().await),
             Request::Consumers { vhost } => json!(self.own_consumers(&vhost).await.unwrap_or_default()),
             Request::CloseConnection { connection, reason } => self.close_own_connection(&connection, &reason).into(),
@@ -155,11 +191,11 @@ impl Admin {
             Request::Group { group } => self.own_replica(GroupId(group)).into_iter().collect(),
             Request::Progress => self.own_progress(),
             Request::Figures => json!([self.own_figures()]),
-            Request::QueueFigures(selection) => self.tell_queue_figures(selection).await,
+            Request::QueueFigures(selection) => return self.tell_queue_figures(selection).await,
             Request::MessageGroups { queue, count } => {
                 json!(self.respond_as_leader(queue::QueueId(queue), count).await)
             }
-            Request::Published => self.own_published(&self.own_clients().await),
+            Request::Published => self.own_published().await,
             Request::Problems => self.answer_problems().await,
             Request::QueueProblems { vhost, queue } => self.own_queue_problems(&vhost, &queue).await.into(),
             Request::Trace { vhost, on } => {
@@ -186,7 +222,8 @@ impl Admin {
                 Some(orders) => orders.carry_out(order).await,
                 None => Value::Null,
             },
-        }
+        };
+        response.to_string().into_bytes()
     }
 }
 
@@ -205,9 +242,9 @@ pub async fn answer_others(shared: Arc<Administration>, mut questions: mpsc::Rec
             let response = match (request, &permit) {
                 (Some(request), Some(_)) => Admin::in_a_hurry(&shared).respond(request).await,
                 // The request is from a later release, or too many commands are running.
-                _ => Value::Null,
+                _ => b"null".to_vec(),
             };
-            shared.node.peers().respond(&question, response.to_string().into()).await;
+            shared.node.peers().respond(&question, response.into()).await;
         });
     }
 }

@@ -16,6 +16,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use topology::QueueRecord;
 
+use crate::json_rows::RowWriter;
 use crate::request::{QueueSelection, Request};
 use crate::{Admin, Row, build_info};
 
@@ -237,14 +238,18 @@ impl Admin {
     }
 
     async fn queue_figures_of_others(&mut self, queues: Option<Vec<u64>>) -> Vec<(QueueId, Figures)> {
-        let rows = self.with_others(Vec::new(), &Request::QueueFigures(QueueSelection { queues })).await;
-        rows.into_iter().filter_map(decode_queue).collect()
+        let mut all = Vec::new();
+        self.each_of_others(&Request::QueueFigures(QueueSelection { queues }), |row| all.extend(decode_queue(row)))
+            .await;
+        all
     }
 
     /// Responds to another node with the statistics of the selected queues that this node leads.
-    pub(crate) async fn tell_queue_figures(&self, selection: QueueSelection) -> Value {
+    pub(crate) async fn tell_queue_figures(&self, selection: QueueSelection) -> Vec<u8> {
         let wanted = selection.queues.map(|queues| queues.into_iter().map(QueueId).collect());
-        self.own_queue_figures(wanted).await.into_iter().map(encode_queue).collect()
+        let mut rows = RowWriter::new();
+        self.own_queue_figures(wanted).await.into_iter().for_each(|queue| rows.push(&encode_queue(queue)));
+        rows.finish()
     }
 
     /// Forgets the attempts to log in to this node.

@@ -24,6 +24,7 @@ mod figures;
 mod health;
 mod host_names;
 mod integrity;
+mod json_rows;
 mod leadership;
 mod link;
 mod looks;

@@ -8,7 +8,8 @@ use rustc_hash::FxHashMap;
 use serde_json::json;
 use topology::QueueRecord;
 
-use crate::Admin;
+use crate::request::Request;
+use crate::{Admin, Connection, Row};
 
 /// What happened to the messages of a queue, by RabbitMQ's names, in the order of these.
 pub const QUEUE_STATS: [&str; 11] = [
@@ -178,6 +179,17 @@ impl Admin {
                 each(&info.name(), [&handle.received, &handle.sent].map(|[bytes, _]| bytes.load(Ordering::Relaxed)));
             }
         }
+    }
+
+    /// Visits the connections of the other nodes. Only one row is in memory at a time.
+    pub async fn each_remote_connection(&mut self, each: impl FnMut(Connection)) {
+        self.each_of_others(&Request::Connections, each).await;
+    }
+
+    /// Visits the rows of [`Self::channels`]. Only one row is in memory at a time.
+    pub async fn each_channel(&mut self, mut each: impl FnMut(Row)) {
+        self.each_own_channel(&mut each).await;
+        self.each_of_others(&Request::Channels, each).await;
     }
 
     /// How many events and log lines were published, and how many were dropped because too many waited.

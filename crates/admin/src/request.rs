@@ -75,6 +75,21 @@ pub(crate) enum StreamClients {
 }
 
 impl Request {
+    /// Whether the time for the response grows with the number of the node's connections or queues.
+    pub(crate) fn is_long_listing(&self) -> bool {
+        matches!(
+            self,
+            Self::Connections
+                | Self::ConnectionNames
+                | Self::Channels
+                | Self::Sessions
+                | Self::Consumers { .. }
+                | Self::Published
+                | Self::Problems
+                | Self::QueueFigures(QueueSelection { queues: None })
+        )
+    }
+
     pub(crate) fn encode(&self) -> Bytes {
         serde_json::to_vec(self).expect("every request is a JSON object").into()
     }

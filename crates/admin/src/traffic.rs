@@ -226,9 +226,8 @@ impl Admin {
 
     /// What was published to exchanges on all nodes: by virtual host and name.
     pub async fn published(&mut self) -> BTreeMap<(String, String), Row> {
-        let clients = self.own_clients().await;
         let mut all = BTreeMap::<(String, String), [u64; 2]>::new();
-        let own = self.own_published(&clients);
+        let own = self.own_published().await;
         let others = self.ask_others(&Request::Published).await;
         for answer in std::iter::once(own).chain(others) {
             for item in answer.as_array().into_iter().flatten() {
@@ -243,13 +242,21 @@ impl Admin {
         all.into_iter().map(|(exchange, sums)| (exchange, row(sums))).collect()
     }
 
-    /// What was published to exchanges on this node, as nodes tell each other. Of those to which nothing was there is nothing.
-    pub(crate) fn own_published(&self, clients: &[OwnConnection]) -> Value {
-        let exchanges = self.own_exchanges(clients).into_iter().filter(|exchange| exchange.tally != Tally::default());
-        let item = |OwnExchange { vhost, name, tally, .. }: OwnExchange| {
-            json!([&*vhost, &*name, tally.get(Counted::Publish), tally.get(Counted::Route)])
+    /// The response to [`Request::Published`]. It omits the exchanges without a publish on this node.
+    pub(crate) async fn own_published(&self) -> Value {
+        let mut of_clients = BTreeMap::<(Arc<str>, Arc<str>), Tally>::new();
+        self.describe_each(|_, info, description| {
+            for (exchange, tally) in description.channels.into_iter().flat_map(|channel| channel.exchanges) {
+                of_clients.entry((info.vhost.as_ref().into(), exchange)).or_default().plus(&tally);
+            }
+        })
+        .await;
+        let item = |OwnExchange { vhost, name, mut tally, .. }: OwnExchange| {
+            tally.plus(&of_clients.get(&(Arc::clone(&vhost), Arc::clone(&name))).copied().unwrap_or_default());
+            (tally != Tally::default())
+                .then(|| json!([&*vhost, &*name, tally.get(Counted::Publish), tally.get(Counted::Route)]))
         };
-        exchanges.map(item).collect()
+        self.own_exchanges(&[]).into_iter().filter_map(item).collect()
     }
 
     /// What this node writes, and how long that takes.

@@ -187,16 +187,22 @@ async fn sample_details(look: &Look<'_>, admin: &mut Admin, source: Option<u32>)
             None => note_unknown(look, Kind::Rates, &subject),
         }
     }
-    if admin.has_other_nodes() {
-        for connection in admin.connections().await {
+    admin
+        .each_remote_connection(|connection| {
             let bytes = [connection.recv_oct, connection.send_oct].map(Option::unwrap_or_default);
             note_data(look, &connection.name, &bytes, 0, 0, Number::Many);
-        }
-    }
-    let channels = admin.channels().await;
-    for row in &channels {
-        let stats = row.get("message_stats").map(numbers).unwrap_or_default();
-        note_messages(look, text(row, "name"), [0; 3], &stats, 0, Number::Many);
-    }
-    (exchange_count + channels.len()) as u64
+        })
+        .await;
+    let mut channel_count = 0;
+    admin
+        .each_channel(|row| {
+            channel_count += 1;
+            let stats = row.get("message_stats").map(numbers).unwrap_or_default();
+            // An unused channel needs no series, because a new series starts from zero at the previous sample.
+            if stats.iter().any(|count| *count > 0) {
+                note_messages(look, text(&row, "name"), [0; 3], &stats, 0, Number::Many);
+            }
+        })
+        .await;
+    (exchange_count + channel_count) as u64
 }

@@ -30,6 +30,8 @@ struct Shared {
     names: &'static [&'static str],
     /// Each socket that was opened, with the direction of the bytes that the proxy reads from it.
     sockets: Mutex<Vec<(Direction, Weak<TcpStream>)>>,
+    /// The bandwidth of each direction, if it is limited.
+    bytes_per_second: OnceLock<u32>,
     stopped: OnceLock<()>,
 }
 
@@ -80,6 +82,11 @@ impl Proxies {
             blocked.swap_remove(position);
         }
         self.shared.changed.notify_all();
+    }
+
+    /// Limits the bandwidth of each direction from now on.
+    pub fn limit_bandwidth(&self, bytes_per_second: u32) {
+        self.shared.bytes_per_second.set(bytes_per_second).expect("the bandwidth is limited once");
     }
 
     /// Closes the connection between two nodes. With `one_end`, `peer` notices that only later.
@@ -154,6 +161,9 @@ impl Shared {
             if read == 0 || destination.write_all(&buffer[..read]).is_err() {
                 let _ = destination.shutdown(Shutdown::Both);
                 return;
+            }
+            if let Some(&rate) = self.bytes_per_second.get() {
+                thread::sleep(Duration::from_secs(read as u64) / rate);
             }
         }
     }

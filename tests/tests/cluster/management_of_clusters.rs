@@ -35,3 +35,16 @@ fn any_node_answers_for_all_also_while_one_is_away() {
         away == 1 && http.get("/api/queues?columns=messages") == json!([{"messages": 1}])
     });
 }
+
+#[test]
+fn a_node_with_a_long_listing_is_not_omitted() {
+    const CHANNELS: u16 = 200;
+    let (cluster, links) =
+        Cluster::start_with_proxies(&format!("{WITH_API}cluster.election_timeout = 10000\n"), |_| {});
+    cluster.is_whole();
+    let mut client = Wire::open(cluster.node(1));
+    (2..=CHANNELS).for_each(|number| _ = client.open_channel(number));
+    // The listing then takes about two seconds, which is more than the API allows a stalled node.
+    links.limit_bandwidth(50_000);
+    assert_eq!(Http::of(cluster.node(0)).get("/api/channels?page=1&page_size=1")["total_count"], CHANNELS);
+}
