@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use cluster::GroupCounts;
 use durable::{METADATA, shard_group};
+use metadata::{FORMER_CLUSTER_PREFIX, RESTORE};
 use queue::{Figures, QueueId};
 use rustc_hash::FxHashMap;
 use storage::GroupId;
@@ -12,6 +13,8 @@ use topology::QueueKind;
 
 use crate::problems::queues::expects_consumers;
 use crate::{Admin, Row};
+
+const CLUSTER_ID_PREFIX: &str = "rabbitmq-cluster-id-";
 
 /// A queue that is decided about on this node, in numbers.
 #[derive(Clone, Debug)]
@@ -134,13 +137,16 @@ impl Admin {
         format_cluster_id(self.node.membership().formation().cluster_id())
     }
 
-    /// Whether the cluster has this ID, or had it before this node recovered it. Other nodes do not know the former IDs.
+    /// Whether the cluster has this ID, or had it before a recovery. After a recovery by an earlier release, only the survivor knows that.
     pub(crate) fn is_own_cluster_id(&self, id: &str) -> bool {
         let former_ids = self.node.membership().formation().former_ids();
-        self.cluster_id() == id || former_ids.into_iter().any(|former| format_cluster_id(former) == id)
+        let record = id.strip_prefix(CLUSTER_ID_PREFIX).map(|digits| format!("{FORMER_CLUSTER_PREFIX}{digits}"));
+        let is_recorded =
+            record.is_some_and(|name| self.node.directory().parameters().get("", RESTORE, &name).is_some());
+        is_recorded || self.cluster_id() == id || former_ids.into_iter().any(|former| format_cluster_id(former) == id)
     }
 }
 
 fn format_cluster_id(id: [u8; 16]) -> String {
-    format!("rabbitmq-cluster-id-{}", id.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
+    format!("{CLUSTER_ID_PREFIX}{}", id.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
 }

@@ -22,6 +22,7 @@ impl Manifest {
             self.has_unfinished_restore |= match Vec::from_iter(name.split('/'))[..] {
                 // A claim can outlive its restore.
                 ["claim", run] if is_number(run, 20) => false,
+                ["former-cluster", id] if is_number(id, 32) => false,
                 ["definitions", selection, _] if is_number(selection, 8) => true,
                 ["queues", part] if is_number(part, 6) => self
                     .queues

@@ -37,8 +37,12 @@ pub const PLACEMENT: &str = "placement";
 pub const RESTORE: &str = "restore";
 /// The name prefix of the [`RESTORE`] parameter that exists while a restore runs.
 pub const RESTORE_CLAIM_PREFIX: &str = "claim/";
+/// The name prefix of the [`RESTORE`] parameters that exist while a restore deletes and declares queues.
+pub const RESTORE_DEFINITIONS_PREFIX: &str = "definitions/";
 /// The name prefix of the [`RESTORE`] parameters that record how far a restore has filled its queues.
 pub const RESTORE_PROGRESS_PREFIX: &str = "queues/";
+/// The name prefix of the [`RESTORE`] parameters that list the IDs that the cluster had before a recovery, in hexadecimal.
+pub const FORMER_CLUSTER_PREFIX: &str = "former-cluster/";
 
 /// Component of who made a virtual host, under the name `user`: its predeclared exchanges are that user's. Listings leave it out.
 pub const VHOST_MAKER: &str = "vhost-declared-by";
@@ -253,6 +257,11 @@ impl Directory {
     /// Runtime parameters.
     pub fn parameters(&self) -> RwLockReadGuard<'_, Parameters> {
         self.parameters.read()
+    }
+
+    /// Whether a restore is running, or its node has failed before it ended.
+    pub fn has_restore_claim(&self) -> bool {
+        self.parameters().of_component(RESTORE).any(|(_, name, _)| name.starts_with(RESTORE_CLAIM_PREFIX))
     }
 
     pub(crate) fn change_parameters<R>(&self, change: impl FnOnce(&mut Parameters) -> R) -> R {

@@ -35,8 +35,9 @@ pub use admin_op::{AdminOp, VhostInfo};
 pub use apply::{Applied, apply_in_cluster, delete_used_up};
 pub use cluster_op::{ClusterOp, NodeRecord, OwnerNode};
 pub use directory::{
-    CLUSTER_NAME, Directory, PLACEMENT, RESTORE, RESTORE_CLAIM_PREFIX, RESTORE_PROGRESS_PREFIX,
-    SKIP_UNSUPPORTED_POLICIES, USER_LIMITS, VHOST_LIMITS, VHOST_MAKER,
+    CLUSTER_NAME, Directory, FORMER_CLUSTER_PREFIX, PLACEMENT, RESTORE, RESTORE_CLAIM_PREFIX,
+    RESTORE_DEFINITIONS_PREFIX, RESTORE_PROGRESS_PREFIX, SKIP_UNSUPPORTED_POLICIES, USER_LIMITS, VHOST_LIMITS,
+    VHOST_MAKER,
 };
 pub use directory_events::Before;
 pub use encoded::EncodedChange;

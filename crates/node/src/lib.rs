@@ -16,6 +16,7 @@ pub mod placement;
 pub mod quota;
 pub mod recovery;
 mod restrictions;
+mod running_restore;
 mod settings;
 mod shard_manager;
 mod start;

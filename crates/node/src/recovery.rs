@@ -10,7 +10,7 @@ use std::time::Duration;
 use cluster::{Configuration, MemberId, PROPOSED_TAG};
 use durable::{METADATA, Store};
 use inboxes::{MetadataInput, Query, ShardInput};
-use metadata::{AdminOp, Change, ClusterOp, RESTORE, RESTORE_PROGRESS_PREFIX};
+use metadata::{AdminOp, Change, ClusterOp, FORMER_CLUSTER_PREFIX, RESTORE, RESTORE_PROGRESS_PREFIX};
 use replication::{ClusterSettings, StartError, StoredFormation};
 use serde_json::Value;
 use storage::{DiskFs, GroupId, Index, Log, Snapshots, StorageError};
@@ -174,6 +174,7 @@ impl Node {
             self.metadata().send(MetadataInput::Change { change, reply_to: None });
         }
         self.invalidate_restore_progress();
+        self.record_former_ids();
         // A queue's ID is the index of its declaration. A shard may have queues whose declarations this node never received, and a new
         // queue with such an ID would inherit their messages. Each barrier uses up one index.
         let last_declaration = self.last_declaration_in_shards().await;
@@ -183,6 +184,16 @@ impl Node {
         tracing::warn!(removed = removed.join(", "), "recovery is complete: this node is the only cluster member");
         crate::audit::Actor::internal().record("cluster.recover", "", "").with("removed", removed).succeeded();
         Ok(())
+    }
+
+    /// Replicates the cluster's former IDs, so that every node recognizes the backups from before the recovery.
+    fn record_former_ids(&self) {
+        for id in self.membership().formation().former_ids() {
+            let name = format!("{FORMER_CLUSTER_PREFIX}{:032x}", u128::from_be_bytes(id));
+            let op = AdminOp::SetParameter { component: RESTORE.into(), name: name.into(), value: "{}".into() };
+            let change = Change { vhost: "".into(), op: op.into() };
+            self.metadata().send(MetadataInput::Change { change, reply_to: None });
+        }
     }
 
     /// Marks the positions of an interrupted restore as unknown. This node can have their record without the messages before them.
