@@ -117,6 +117,12 @@ fn creation(cx: &Context, request: &QueueDeclare<'_>) -> Result<metadata::Op, Re
         node.check_new_queue(name)?;
     }
     node.shards().check_queue_support(name, request.arguments)?;
+    // A shovel declares a missing queue with its own arguments. It reconnects after this refusal.
+    let is_in_process = cx.handle.info.get().is_some_and(|info| info.local.is_none());
+    if is_in_process && request.is_durable() && node.is_restoring_definitions() {
+        let text = format!("cannot declare queue '{name}' while a restore declares queues");
+        return Err(Refusal::new(ReplyCode::ResourceLocked, text, MethodId::QUEUE_DECLARE));
+    }
     let topology = vhost.read();
     let limit = if vhost.is_ended() { Some(0) } else { vhost.limits().max_queues };
     if let Some(limit) = limit.filter(|&limit| topology.queue_count() as u64 >= limit) {
