@@ -63,6 +63,11 @@ impl Link {
         self.handle.is_released.load(Ordering::SeqCst)
     }
 
+    /// The connection ID under which the shards know this link.
+    pub(crate) fn connection(&self) -> u64 {
+        self.handle.id.0
+    }
+
     /// Who is named for what is done.
     pub(crate) fn user(&self) -> &str {
         self.handle.user()
@@ -133,6 +138,31 @@ impl Link {
             }));
         }
         replies
+    }
+
+    /// Sends a request that is not resent after a leader change or a network partition. Returns `None` if it was withdrawn for that
+    /// reason. It may have taken effect before. The caller sets the timeout.
+    pub(crate) async fn ask_once(
+        node: &Arc<Node>,
+        shard: ShardSlot,
+        request: impl FnOnce(Token) -> Op,
+    ) -> Option<Reply> {
+        let mut link = Self::new(node);
+        // A forwarder withdraws the requests of a released connection when it begins a new session.
+        link.handle.is_released.store(true, Ordering::SeqCst);
+        let token = link.take_token();
+        link.send(shard, vec![request(token)]);
+        let mut events = Vec::new();
+        loop {
+            poll_fn(|context| link.handle.mailbox.poll_take(context, &mut events)).await;
+            for event in events.drain(..) {
+                match event {
+                    Event::Reply { reply, .. } => return Some(reply),
+                    Event::BatchDone { .. } => return None,
+                    _ => {}
+                }
+            }
+        }
     }
 
     fn send(&mut self, shard: ShardSlot, ops: Vec<Op>) {

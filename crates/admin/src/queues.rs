@@ -395,7 +395,7 @@ impl Admin {
     }
 
     /// Sends a purge or a deletion to the queue's shard, and adds it to the audit trail. Returns `None` after a timeout.
-    pub(crate) async fn remove_audited(
+    async fn remove_audited(
         &mut self,
         action: &'static str,
         vhost: &str,

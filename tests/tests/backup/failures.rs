@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Output, Stdio};
 
 use amq_protocol::types::FieldTable;
 use warrenmq_tests::cluster::Cluster;
@@ -116,31 +116,52 @@ fn a_restore_does_not_resume_at_a_position_from_before_a_recovery() {
     eventually("the position is recorded", || restore(cluster.node(0), &path, &["--dry-run"]).status.success());
     cluster.is_whole();
     (1..3).for_each(|number| cluster.kill(number));
+    recover(&cluster, 0);
     let survivor = cluster.node(0);
-    survivor.ctl_ok(&["stop_app"]);
-    let secret = cluster.setup(0).arguments.iter().skip_while(|word| *word != "--cluster-secret-file").take(2);
-    let mut recover = Command::new(binary());
-    recover.args(["recover", "--yes", "--data-dir"]).arg(survivor.data_dir()).args(secret);
-    succeeds(recover.output().expect("it runs"));
-    survivor.ctl_ok(&["start_app"]);
-    assert!(fails(restore(survivor, &path, &[])).contains("an unknown part"));
+    let error = fails(restore(survivor, &path, &["--if-exists", "skip"]));
+    assert!(error.contains("an unknown part") && error.contains("Use --if-exists replace or append,"), "{error}");
     succeeds(restore(survivor, &path, &["--if-exists", "replace"]));
     assert_holds(survivor, "q", 0..300, BYTES);
 }
 
-/// Kills a restore after a proxy has passed its first 2 MB to the node.
-pub(crate) fn interrupt_restore(target: &Node, path: &Path, options: &[&str]) {
+/// Makes a running node the only member of its cluster.
+pub(crate) fn recover(cluster: &Cluster, number: usize) {
+    let survivor = cluster.node(number);
+    survivor.ctl_ok(&["stop_app"]);
+    let secret = cluster.setup(number).arguments.iter().skip_while(|word| *word != "--cluster-secret-file").take(2);
+    let mut recover = Command::new(binary());
+    recover.args(["recover", "--yes", "--data-dir"]).arg(survivor.data_dir()).args(secret);
+    succeeds(recover.output().expect("it runs"));
+    survivor.ctl_ok(&["start_app"]);
+}
+
+/// Runs a restore through a proxy, which calls `meanwhile` after it has passed the first 2 MB to the node.
+pub(crate) fn through_proxy(
+    target: &Node,
+    path: &Path,
+    options: &[&str],
+    meanwhile: impl FnOnce(&mut Child),
+) -> Output {
     let proxy = tempfile::tempdir().expect("a directory");
     let listener = UnixListener::bind(proxy.path().join("ctl.sock")).expect("a socket");
-    let mut killed = command("restore", proxy.path(), path, options).spawn().expect("it runs");
+    let mut child = command("restore", proxy.path(), path, options).stderr(Stdio::piped()).spawn().expect("it runs");
     let (client, _) = listener.accept().expect("the command connects");
     let node = UnixStream::connect(target.data_dir().join("ctl.sock")).expect("the node listens");
     std::thread::scope(|scope| {
         scope.spawn(|| io::copy(&mut &node, &mut &client));
         io::copy(&mut (&client).take(2_000_000), &mut &node).expect("copied");
-        killed.kill().and_then(|()| killed.wait()).expect("killed");
+        meanwhile(&mut child);
+        if child.try_wait().expect("its status").is_none() {
+            io::copy(&mut &client, &mut &node).expect("copied");
+        }
         node.shutdown(std::net::Shutdown::Write).expect("a socket");
     });
+    child.wait_with_output().expect("it exits")
+}
+
+/// Kills a restore after its first 2 MB.
+pub(crate) fn interrupt_restore(target: &Node, path: &Path, options: &[&str]) {
+    through_proxy(target, path, options, |child| _ = child.kill().and_then(|()| child.wait()).expect("killed"));
 }
 
 fn interrupt_and_repeat(options: &[&str]) {

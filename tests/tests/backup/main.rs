@@ -8,6 +8,7 @@ mod failures;
 mod federation;
 mod imports;
 mod live_clusters;
+mod live_queues;
 mod node_selection;
 mod partitions;
 mod policies;

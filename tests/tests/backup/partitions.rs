@@ -3,7 +3,7 @@
 use std::process::Stdio;
 
 use amq_protocol::protocol::BasicProperties;
-use warrenmq_tests::cluster::Cluster;
+use warrenmq_tests::cluster::{Cluster, NAMES};
 use warrenmq_tests::methods::{queue_bind, queue_declare};
 use warrenmq_tests::{Wire, With as _, eventually};
 
@@ -38,6 +38,49 @@ fn a_partitioned_restore_does_not_purge_the_queues_of_its_successor() {
     links.unblock(&PARTITION);
     first.wait().expect("it exits");
     assert_eq!(Vec::from_iter(names.iter().map(|name| client.ready(name))), [2; QUEUES]);
+}
+
+/// An appending restore does not declare the queues again, so new queue IDs do not protect its messages.
+#[test]
+fn a_partitioned_restore_does_not_resend_its_last_purge() {
+    const QUEUES: usize = 30;
+    let (cluster, links) = Cluster::start_with_proxies("", |_| {});
+    cluster.is_whole();
+    let names = Vec::from_iter((0..QUEUES).map(|number| format!("q{number:02}")));
+    // The metadata leader can check its claim without the node that leads the last queue. Only a purge waits for that node.
+    let status = cluster.node(0).ctl_ok(&["metadata_store_status"]);
+    let leader = status.lines().find(|line| line.contains("leader")).expect("a leader");
+    let first =
+        NAMES.iter().position(|name| leader.split([' ', '\t', '@']).any(|word| word == *name)).expect("its name");
+    let (second, third) = ((first + 1) % 3, (first + 2) % 3);
+    let (other, mut client) = (cluster.node(second), Wire::open(cluster.node(second)));
+    for name in &names {
+        client.call(queue_declare(name).with(|m| m.durable = true));
+        client.call(queue_bind(name, "amq.fanout", ""));
+    }
+    let transfer = ["transfer_leadership", &names[QUEUES - 1], NAMES[second]];
+    eventually("the second node leads the last queue", || other.ctl(&transfer).status.success());
+    publish_all(other, "amq.fanout", "", [(BasicProperties::default(), Vec::new())]);
+    let path = back_up(other);
+    let mut replacement = command("restore", &cluster.node(first).data_dir(), &path, &REPLACE);
+    let mut replacement = replacement.stderr(Stdio::null()).spawn().expect("it runs");
+    while client.ready(&names[0]) > 0 && replacement.try_wait().expect("its status").is_none() {}
+    links.block(&[(first, second)]);
+    let mut lengths = || Vec::from_iter(names.iter().map(|name| client.ready(name)));
+    let rest = [(second, first), (first, third), (third, first)];
+    let purges = || cluster.node(first).log().matches("queue.purge").count();
+    eventually("the purges have stalled", || {
+        let before = purges();
+        cluster.node(third).ctl_ok(&["list_users"]);
+        purges() == before
+    });
+    links.block(&rest);
+    eventually("another node takes over", || restore(other, &path, &["--if-exists", "append"]).status.success());
+    let restored = lengths();
+    links.unblock(&rest);
+    links.unblock(&[(first, second)]);
+    replacement.wait().expect("it exits");
+    assert_eq!(lengths(), restored);
 }
 
 /// A replacement deletes as `delete_queue` does, and must then find the name free.

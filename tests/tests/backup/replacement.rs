@@ -3,9 +3,11 @@
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
-use amq_protocol::protocol::basic;
+use amq_protocol::protocol::{AMQPClass, basic};
 use amq_protocol::types::{AMQPValue, FieldTable};
 use warrenmq_tests::methods::{consume, queue_bind, queue_declare, queue_purge, table, text};
+use warrenmq_tests::stomp::{self, Stomp};
+use warrenmq_tests::wire::Payload;
 use warrenmq_tests::{Node, Setup, Wire, With as _, eventually};
 
 use crate::safeguards::{back_up, start};
@@ -13,6 +15,8 @@ use crate::{backup, command, declare, fails, fill, restore, succeeds};
 
 /// Enough queues that a test can act between the first deletion and the last.
 const QUEUES: usize = 40;
+/// How often a test tries to act between the deletions and the declarations.
+const MAX_ATTEMPTS: usize = 10;
 const REPLACE: [&str; 2] = ["--if-exists", "replace"];
 
 /// Starts to replace queues that have a consumer and a binding newer than the backup. Returns after the first one is deleted.
@@ -41,6 +45,13 @@ pub(crate) fn begin_replacement_after(node: &Node, auto_delete: bool, change: im
     (path, worker, child)
 }
 
+/// Repeats a scenario until it returns `true`. It returns `false` if the restore has declared its queues before the test could act,
+/// which happens on a busy machine.
+#[track_caller]
+fn until_ahead_of_restore(mut scenario: impl FnMut() -> bool) {
+    assert!((0..MAX_ATTEMPTS).any(|_| scenario()), "the restore was always first");
+}
+
 #[track_caller]
 fn assert_complete(node: &Node) {
     assert_eq!(node.ctl_ok(&["list_queues", "-s", "messages"]), "1\n".repeat(QUEUES));
@@ -50,18 +61,21 @@ fn assert_complete(node: &Node) {
 
 #[test]
 fn a_crash_is_reported_and_loses_no_newer_bindings() {
-    let mut node = Node::start();
-    let (path, _worker, child) = begin_replacement(&node, false);
-    node.kill();
-    child.wait_with_output().expect("it exits");
-    node.restart();
-    // On a busy machine, the crash can come after the declarations.
-    if node.ctl_ok(&["list_queues", "-s", "name"]).lines().count() < QUEUES {
+    until_ahead_of_restore(|| {
+        let mut node = Node::start();
+        let (path, _worker, child) = begin_replacement(&node, false);
+        node.kill();
+        child.wait_with_output().expect("it exits");
+        node.restart();
+        if node.ctl_ok(&["list_queues", "-s", "name"]).lines().count() == QUEUES {
+            return false;
+        }
         eventually("the interruption is reported", || node.ctl_ok(&["problems"]).contains("restore was interrupted"));
         assert_eq!(backup(&node, &path, &[]).status.code(), Some(3));
-    }
-    succeeds(restore(&node, &path, &REPLACE));
-    assert_complete(&node);
+        succeeds(restore(&node, &path, &REPLACE));
+        assert_complete(&node);
+        true
+    });
 }
 
 /// The node was killed after it had deleted some queues. Each queue had bindings to `amq.fanout` and to an auto-delete exchange of its
@@ -136,47 +150,54 @@ fn a_queue_that_a_client_declares_meanwhile_with_a_queue_ttl_is_reported() {
 }
 
 fn declare_meanwhile(argument: &str, value: i32) {
-    let node = start(FieldTable::default());
-    let mut client = Wire::open(&node);
-    let (path, _worker, child) = begin_replacement_after(&node, false, || _ = node.ctl_ok(&["delete_queue", "q"]));
-    client.send(
-        queue_declare("q").with(|m| (m.durable, m.arguments) = (true, table([(argument, AMQPValue::LongInt(value))]))),
-    );
-    let output = child.wait_with_output().expect("it exits");
-    // On a busy machine, the restore can declare the queue first.
-    if node.ctl_ok(&["list_queues", "arguments"]).contains(argument) {
+    until_ahead_of_restore(|| {
+        let node = start(FieldTable::default());
+        let mut client = Wire::open(&node);
+        let (path, _worker, child) = begin_replacement_after(&node, false, || _ = node.ctl_ok(&["delete_queue", "q"]));
+        let arguments = table([(argument, AMQPValue::LongInt(value))]);
+        client.send(queue_declare("q").with(|m| (m.durable, m.arguments) = (true, arguments)));
+        let output = child.wait_with_output().expect("it exits");
+        if !node.ctl_ok(&["list_queues", "arguments"]).contains(argument) {
+            return false;
+        }
         assert!(fails(output).contains("which a client has declared"));
         assert_eq!(backup(&node, &path, &[]).status.code(), Some(3));
         node.ctl_ok(&["delete_queue", "q"]);
         succeeds(restore(&node, &path, &["--queue", "q"]));
-    }
-    assert_eq!(Wire::open(&node).ready("q"), 3);
+        assert_eq!(Wire::open(&node).ready("q"), 3);
+        true
+    });
 }
 
 #[test]
 fn a_queue_that_a_client_declares_meanwhile_with_another_type_is_reported() {
-    let node = start(table([("x-queue-type", text("quorum"))]));
-    let mut client = Wire::open(&node);
-    let (_, _worker, child) = begin_replacement_after(&node, false, || _ = node.ctl_ok(&["delete_queue", "q"]));
-    client.send(queue_declare("q").with(|m| m.durable = true));
-    let output = child.wait_with_output().expect("it exits");
-    // On a busy machine, the restore can declare the queue first.
-    if !node.ctl_ok(&["list_queues", "-s", "type"]).contains("quorum") {
+    until_ahead_of_restore(|| {
+        let node = start(table([("x-queue-type", text("quorum"))]));
+        let mut client = Wire::open(&node);
+        let (_, _worker, child) = begin_replacement_after(&node, false, || _ = node.ctl_ok(&["delete_queue", "q"]));
+        client.send(queue_declare("q").with(|m| m.durable = true));
+        let output = child.wait_with_output().expect("it exits");
+        if node.ctl_ok(&["list_queues", "-s", "type"]).contains("quorum") {
+            return false;
+        }
         let error = fails(output);
         assert!(error.contains("not restored: the definition of queue 'q'"), "{error}");
-    }
-    assert_eq!(Wire::open(&node).ready("q"), 3);
+        assert_eq!(Wire::open(&node).ready("q"), 3);
+        true
+    });
 }
 
 #[test]
 fn a_queue_that_cannot_be_declared_again_leaves_the_restore_unfinished() {
-    let node = Node::start();
-    let mut client = Wire::open(&node);
-    let (path, _worker, child) = begin_replacement(&node, false);
-    client.send(queue_declare("q0").with(|m| m.exclusive = true));
-    let output = child.wait_with_output().expect("it exits");
-    // On a busy machine, the restore can declare the queue first.
-    if node.ctl_ok(&["list_queues", "-s", "exclusive"]).contains("true") {
+    until_ahead_of_restore(|| {
+        let node = Node::start();
+        let mut client = Wire::open(&node);
+        let (path, _worker, child) = begin_replacement(&node, false);
+        client.send(queue_declare("q0").with(|m| m.exclusive = true));
+        let output = child.wait_with_output().expect("it exits");
+        if !node.ctl_ok(&["list_queues", "-s", "exclusive"]).contains("true") {
+            return false;
+        }
         assert!(fails(output).contains("could not be created"));
         assert_eq!(backup(&node, &path, &[]).status.code(), Some(3));
         drop(client);
@@ -186,8 +207,48 @@ fn a_queue_that_cannot_be_declared_again_leaves_the_restore_unfinished() {
         assert_eq!(Wire::open(&node).ready("q1"), 2, "the repeated command does not replace the other queues");
         Wire::open(&node).call(queue_purge("q1"));
         fill(&node, "q1", 0..1, 0);
-    }
-    assert_complete(&node);
+        assert_complete(&node);
+        true
+    });
+}
+
+#[test]
+fn a_stomp_publisher_declares_a_replaced_queue_with_its_definition() {
+    until_ahead_of_restore(|| {
+        let node = stomp::start("");
+        let mut publisher = Stomp::open(&node);
+        // Its name precedes those of the other queues, so it is deleted first. Its consumer prevents a purge.
+        publisher.call("SEND", "destination:/queue/jobs\nx-queue-type:quorum");
+        let (mut consumer, mut probe) = (Wire::open(&node), Wire::open(&node));
+        consumer.call(consume("jobs", "jobs"));
+        let (_, _worker, child) = begin_replacement(&node, false);
+        publisher.publish("/queue/jobs", "new");
+        probe.send(queue_declare("q0").with(|m| m.passive = true));
+        let is_ahead = matches!(probe.event().1, Payload::Method(AMQPClass::Channel(_)));
+        succeeds(child.wait_with_output().expect("it exits"));
+        assert!(node.ctl_ok(&["list_queues", "name", "type"]).contains("jobs\tquorum"));
+        assert_eq!(Wire::open(&node).ready("jobs"), 2);
+        is_ahead
+    });
+}
+
+#[test]
+fn a_shovel_does_not_declare_a_replaced_queue() {
+    until_ahead_of_restore(|| {
+        let node = Node::start();
+        declare(&node, "jobs", table([("x-queue-type", text("quorum"))]));
+        node.ctl_ok(&["pause_queue", "jobs"]);
+        fill(&node, "jobs", 0..1, 0);
+        let shovel = r#"{"src-uri": "amqp://", "src-queue": "jobs", "dest-uri": "amqp://", "dest-queue": "sent"}"#;
+        node.ctl_ok(&["set_parameter", "shovel", "move", shovel]);
+        let is_consumed = || node.ctl_ok(&["list_queues", "name", "type", "consumers"]).contains("jobs\tquorum\t1");
+        eventually("the shovel runs", is_consumed);
+        let (_, _worker, child) = begin_replacement(&node, false);
+        node.ctl_ok(&["restart_shovel", "move"]);
+        succeeds(child.wait_with_output().expect("it exits"));
+        eventually("the shovel has reconnected", is_consumed);
+        node.log().contains("while a restore declares queues")
+    });
 }
 
 #[test]

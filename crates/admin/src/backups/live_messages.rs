@@ -17,6 +17,7 @@ use topology::{DestinationKind, QueueRecord, QueueSettings, Topology};
 use super::forecast::{
     Forecast, Hop, POLICY_SECTIONS, RestoredPolicy, Routes, removes_more, skips_unsupported_policies,
 };
+use super::live_queues::{LiveQueues, RouteChange};
 use super::plan::total;
 use super::policy_order::{Candidate, Targets};
 use crate::Admin;
@@ -41,6 +42,8 @@ struct Scope<'a> {
     replaced: Vec<Arc<QueueRecord>>,
     /// The existing bindings from the broker's own exchanges to other exchanges, each as its source and its destination.
     broker_bindings: BTreeSet<(String, String)>,
+    /// The bindings of existing exchanges that were removed after this cluster made the backup.
+    removed_bindings: Vec<(&'a Value, RouteChange)>,
 }
 
 impl<'a> Scope<'a> {
@@ -162,15 +165,15 @@ impl Decisions<'_> {
         Ok(())
     }
 
-    /// Warns about each durable queue that is not among the `targets` and gets stricter settings.
+    /// Warns about each durable queue that is live and gets stricter settings.
     fn warn_of_limited_queues(
         &mut self,
         vhost: &str,
         scope: &Scope<'_>,
         settings: &BTreeMap<&str, QueueSettings>,
-        targets: &Targets,
+        live: &LiveQueues,
     ) {
-        for queue in scope.kept.values().filter(|queue| queue.durable && !targets.contains(queue.id)) {
+        for queue in scope.kept.values().filter(|queue| queue.durable && live.contains(queue.id)) {
             if settings.get(&*queue.name).is_some_and(|new| removes_more(&queue.settings, new)) {
                 let [name, vhost] = [&*queue.name, vhost].map(str::escape_debug);
                 self.report.notes.push(format!(
@@ -179,6 +182,19 @@ impl Decisions<'_> {
                 ));
             }
         }
+    }
+
+    /// Reports the removed bindings that can harm live messages, and returns them in JSON.
+    fn omit_harmful_bindings(&mut self, scope: &Scope<'_>, settings: &BTreeMap<&str, QueueSettings>) -> Vec<String> {
+        let mut omitted = Vec::new();
+        for (binding, change) in &scope.removed_bindings {
+            let queue = binding["destination"].as_str().filter(|_| binding["destination_type"] == "queue");
+            if let Some(harm) = change.harm(queue.and_then(|name| settings.get(name)).map(|it| &it.limits)) {
+                self.report_omission(format!("a binding that {harm} (the binding is {binding})"));
+                omitted.push(binding.to_string());
+            }
+        }
+        omitted
     }
 
     /// Leaves out the messages of an entry if `may_omit`, and else refuses the restore.
@@ -244,13 +260,14 @@ fn scopes<'a>(
 }
 
 impl Admin {
-    /// Removes the harmful policies and shovels from `document`, which is reconciled, and the harmful entries from the report's accepted ones.
+    /// Removes the harmful policies, bindings and shovels from `document`, which is reconciled, and the harmful entries from the report's accepted ones.
     /// It puts the other policies into a safe order. `replaced` has the virtual host and the name of each replaced queue.
     pub(super) async fn protect_live_messages(
         &mut self,
         plan: &RestorePlan,
         document: &mut Value,
         replaced: &BTreeSet<(&str, &str)>,
+        live: &LiveQueues,
         report: &mut Report,
     ) -> anyhow::Result<()> {
         let accepted: BTreeSet<u64> = report.accepted.iter().copied().collect();
@@ -259,19 +276,22 @@ impl Admin {
         let existing_id = |entry: &QueueEntry| Some(self.target_of(plan, entry)?.id);
         // A shared queue name does not prove that this cluster succeeds that of the backup. It can be an unrelated live cluster.
         let adopts = plan.if_exists == IfExists::Append && !self.is_own_cluster_id(&plan.manifest.cluster_id);
+        let filled: BTreeSet<_> =
+            plan.manifest.queues.iter().filter(|it| accepted.contains(&it.id)).filter_map(existing_id).collect();
         let targets = Targets {
-            filled: plan
-                .manifest
-                .queues
+            protected: filled
                 .iter()
-                .filter(|it| accepted.contains(&it.id))
-                .filter_map(existing_id)
+                .copied()
+                .filter(|it| plan.if_exists != IfExists::Replace && live.contains(*it))
                 .collect(),
+            filled,
             adopted: plan.manifest.queues.iter().filter(|_| adopts).filter_map(existing_id).collect(),
         };
         let (mut decisions, mut ordered) =
             (Decisions { plan, report, accepted }, BTreeMap::<String, Vec<Value>>::new());
-        let rebuilt = self.rebuilt_vhosts(plan);
+        let (rebuilt, mut omitted_bindings) = (self.rebuilt_vhosts(plan), BTreeSet::new());
+        // An interrupted replacement has removed the bindings of its deleted queues itself.
+        let restores_all_bindings = plan.selects_queues || self.nodes_with_pending_definitions().next().is_some();
         for (name, mut scope) in scopes {
             let enables_skipping = self.node.peers().all_support(FeatureLevel::RELAXED_VALIDATION)
                 && (skips_unsupported_policies(document, name) || !document.as_object().is_some_and(is_own_export));
@@ -290,6 +310,10 @@ impl Admin {
                     it.destination_kind == DestinationKind::Exchange && it.source.starts_with(BROKER_EXCHANGE_PREFIX)
                 });
                 scope.broker_bindings = of_broker.map(|it| (it.source.to_owned(), it.destination.to_owned())).collect();
+                if live.is_own_backup && !restores_all_bindings {
+                    let bindings = scope.added.iter().filter(|(section, _)| *section == "bindings");
+                    scope.removed_bindings = RouteChange::of_missing(current, bindings.map(|(_, item)| *item));
+                }
                 let candidates = scope.candidates(current);
                 (Forecast::new(current, &scope.added, enables_skipping && !candidates.is_empty()), candidates)
             };
@@ -320,12 +344,16 @@ impl Admin {
             decisions.warn_of_replaced_settings(name, &scope, &settings);
             decisions.warn_of_stream_retention(&scope, &settings);
             decisions.warn_of_queue_ttl(&scope, &settings);
-            decisions.warn_of_limited_queues(name, &scope, &settings, &targets);
+            decisions.warn_of_limited_queues(name, &scope, &settings, live);
+            omitted_bindings.extend(decisions.omit_harmful_bindings(&scope, &settings));
         }
         for section in POLICY_SECTIONS {
             let Some(Value::Array(items)) = document.get_mut(section) else { continue };
             items.retain(|item| RestoredPolicy::parse(section, item).is_none());
             items.extend(ordered.remove(section).unwrap_or_default());
+        }
+        if let Some(Value::Array(bindings)) = document.get_mut("bindings").filter(|_| !omitted_bindings.is_empty()) {
+            bindings.retain(|binding| !omitted_bindings.contains(&binding.to_string()));
         }
         if let Some(Value::Array(parameters)) = document.get_mut("parameters") {
             parameters

@@ -8,12 +8,11 @@ use std::collections::BTreeSet;
 use anyhow::Context as _;
 use backup::definitions::{add_routes, items};
 use backup::protocol::{IfExists, RestorePlan};
+use metadata::RESTORE_DEFINITIONS_PREFIX as PREFIX;
 use serde_json::{Value, json};
 
 use super::record::Claim;
 use crate::Admin;
-
-const PREFIX: &str = "definitions/";
 
 /// The prefix of the records of all restores that select the same queues.
 fn prefix_of(plan: &RestorePlan) -> String {

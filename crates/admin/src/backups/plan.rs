@@ -12,16 +12,20 @@ use backup::definitions::{
 use backup::protocol::{IfExists, Report, RestorePlan};
 use backup::{QueueEntry, QueueKind};
 use inboxes::FeatureLevel;
-use queue::{Counts, Op, Reply};
+use node::ANSWER_PATIENCE;
+use queue::{Counts, Op, Reply, Token};
 use serde_json::Value;
 use shovel::STOPPED;
+use tokio::time::{Instant, timeout_at};
 use topology::QueueRecord;
 
+use super::live_queues::LiveQueues;
 use super::mqtt_sessions::MqttPlan;
 use super::record::{Claim, Incomplete, Progress};
+use crate::Admin;
 use crate::definitions::VhostDefaults;
+use crate::link::Link;
 use crate::parameters::check_relaxed;
-use crate::{Admin, AdminError};
 
 /// The most conflicts that an error names.
 const MAX_LISTED_CONFLICTS: usize = 10;
@@ -106,7 +110,7 @@ impl Admin {
         existing: &Value,
         incomplete: &Incomplete,
         mqtt: &MqttPlan,
-    ) -> anyhow::Result<(Report, Replaced<'a>)> {
+    ) -> anyhow::Result<(Report, Replaced<'a>, LiveQueues)> {
         let (current, wanted, backup) = (queues_of(existing), queues_of(&plan.manifest.definitions), backup_id(plan));
         let (omitted, entries): (Vec<_>, Vec<_>) =
             plan.manifest.queues.iter().partition(|it| mqtt.withheld.contains_key(&it.id));
@@ -136,6 +140,9 @@ impl Admin {
         let has_remote_interruption =
             self.nodes_with_pending_definitions().any(|node| node != self.node.settings().node_name);
         let (mut report, mut conflicts, mut replaced) = (Report::default(), Vec::new(), Replaced::default());
+        // The modes that resolve all conflicts so far.
+        let mut modes = vec!["replace", "skip", "merge", "append"];
+        let mut live = self.live_queues(plan, incomplete);
         for entry in omitted {
             report.omit(plan.if_exists, format!("{entry}, {}", mqtt.withheld[&entry.id]));
         }
@@ -170,7 +177,7 @@ impl Admin {
                 QueueKind::Delayed(_) => delayed[&key],
                 QueueKind::Queue | QueueKind::Stream => total(&counts),
             };
-            let is_compatible = self.is_compatible(plan, entry, &record);
+            let (id, is_compatible) = (record.id, self.is_compatible(plan, entry, &record));
             let consumers = u64::from(counts.consumers) + stream_consumers.get(&entry.id).unwrap_or(&0);
             let state = if is_compatible {
                 format!("has {messages} messages and {consumers} consumers")
@@ -219,9 +226,11 @@ impl Admin {
                     }
                 }
                 IfExists::Fail | IfExists::Skip if progress.is_some() => {
-                    let modes = if record.id.is_stream() { "replace" } else { "replace or append" };
+                    let remedies = if record.id.is_stream() { &["replace"][..] } else { &["replace", "append"] };
+                    modes.retain(|mode| remedies.contains(mode));
                     conflicts.push(format!(
-                        "{entry} has an unknown part of this backup's messages, which only {modes} completes"
+                        "{entry} has an unknown part of this backup's messages, which only {} completes",
+                        remedies.join(" or ")
                     ));
                 }
                 IfExists::Skip => {
@@ -236,16 +245,31 @@ impl Admin {
                     report.problems.push(format!("the messages of {entry}, which {state}"));
                     continue;
                 }
-                _ => conflicts.push(format!("{entry} {state}")),
+                _ => {
+                    modes.retain(|mode| match *mode {
+                        "replace" => record.exclusive_owner.is_none(),
+                        "append" => is_compatible && entry.kind != QueueKind::Stream,
+                        "skip" => progress.is_none(),
+                        _ => true,
+                    });
+                    conflicts.push(format!("{entry} {state}"));
+                }
+            }
+            if consumers == 0 && (messages == 0 || progress.is_some()) {
+                live.note_idle(id);
             }
             report.accepted.push(entry.id);
         }
         let more = conflicts.len().saturating_sub(MAX_LISTED_CONFLICTS);
         conflicts.truncate(MAX_LISTED_CONFLICTS);
         conflicts.extend((more > 0).then(|| format!("{more} more queues conflict")));
+        let advice = match modes.is_empty() {
+            true => "Restore".to_owned(),
+            false => format!("Use --if-exists {}, or restore", modes.join(" or ")),
+        };
         ensure!(
             conflicts.is_empty(),
-            "{}. Nothing has changed. Use --if-exists replace, skip or merge, or append for a queue",
+            "{}. Nothing has changed. {advice} the queues separately with --queue",
             conflicts.join("; ")
         );
         obstacles.extend(
@@ -260,7 +284,7 @@ impl Admin {
         if plan.is_dry_run {
             report.problems.extend(obstacles.iter().map(|obstacle| format!("some queues, because {obstacle}")));
         }
-        Ok((report, replaced))
+        Ok((report, replaced, live))
     }
 
     /// Describes a queue limit under which the queues of the plan cannot all be declared.
@@ -296,25 +320,50 @@ impl Admin {
     }
 
     /// Removes the messages of the replaced queues. It stops if another restore takes over, which can have filled them again.
-    pub(super) async fn clear(&mut self, claim: &Claim, replaced: &Replaced<'_>) -> anyhow::Result<()> {
+    pub(super) async fn clear(&self, claim: &Claim, replaced: &Replaced<'_>) -> anyhow::Result<()> {
         for (entry, record) in &replaced.purged {
-            claim.check().await?;
             let queue = record.id;
             let purge = move |token| Op::Purge { queue, token: Some(token) };
-            let reply = self.remove_audited("queue.purge", &entry.vhost, record, purge).await;
-            reply.with_context(|| format!("cannot replace {entry}: its shard does not respond"))?;
+            let purged = self.remove_under_claim(claim, "queue.purge", &entry.vhost, record, purge).await;
+            purged.with_context(|| format!("cannot replace {entry}"))?;
         }
         for entry in &replaced.deleted {
-            claim.check().await?;
             let Ok(record) = self.find_queue(&entry.vhost, &entry.name) else { continue };
-            let deleted = match self.delete_queue(&entry.vhost, &entry.name, false, false).await {
-                // A client that has lost one consumer can disconnect, which deletes its auto-delete queues.
-                Err(AdminError::NotFound(_)) => self.remove_queue_record(record.id).await,
-                result => result.map(drop),
-            };
+            ensure!(record.exclusive_owner.is_none(), "cannot replace {entry}, which is now an exclusive queue");
+            let queue = record.id;
+            let delete = move |token| Op::Delete { queue, if_unused: false, if_empty: false, token: Some(token) };
+            let deleted = self.remove_under_claim(claim, "queue.delete", &entry.vhost, &record, delete).await;
             deleted.with_context(|| format!("cannot replace {entry}"))?;
+            // The queue can also be gone because a client has disconnected, which deletes its auto-delete queues.
+            self.remove_queue_record(queue).await.with_context(|| format!("cannot replace {entry}"))?;
         }
         Ok(())
+    }
+
+    /// Sends a purge or a deletion, and adds it to the audit trail. Each attempt follows a check of the claim, so a request from
+    /// before a network partition cannot remove what the next restore has added.
+    async fn remove_under_claim(
+        &self,
+        claim: &Claim,
+        action: &'static str,
+        vhost: &str,
+        queue: &QueueRecord,
+        op: impl FnOnce(Token) -> Op + Copy,
+    ) -> anyhow::Result<()> {
+        let (deadline, shard) = (Instant::now() + ANSWER_PATIENCE, self.node.shards().slot(queue));
+        loop {
+            claim.check().await?;
+            let record = self.audit(action, vhost, &queue.name);
+            let reply = timeout_at(deadline, Link::ask_once(&self.node, shard, op)).await;
+            match reply.ok().context("its shard does not respond")? {
+                Some(Reply::Purged(messages) | Reply::Deleted(messages)) => {
+                    record.with("messages", messages).succeeded()
+                }
+                Some(_) => record.discard(),
+                None => continue,
+            }
+            return Ok(());
+        }
     }
 
     /// Removes the definitions that must not overwrite the node's. In a cluster without queues and exchanges, the backup's definitions
@@ -325,6 +374,7 @@ impl Admin {
         document: &mut Value,
         mut existing: Value,
         replaced: &Replaced<'_>,
+        live: &LiveQueues,
         plan: &RestorePlan,
         report: &mut Report,
     ) -> anyhow::Result<Vec<(&'static str, Value)>> {
@@ -374,7 +424,7 @@ impl Admin {
             report.notes.extend(describe_cluster_rename(definitions, document, original, &cluster_name));
         }
         self.check_restored_topic_permissions(document)?;
-        self.protect_live_messages(plan, document, &emptied, report).await?;
+        self.protect_live_messages(plan, document, &emptied, live, report).await?;
         if !plan.omits_users {
             report.notes.extend(self.describe_default_access(document)?);
         }

@@ -86,6 +86,8 @@ pub(super) struct Targets {
     pub(super) filled: BTreeSet<QueueId>,
     /// The operator has chosen to continue another cluster's queues in these, so its policies and shovels apply to their messages.
     pub(super) adopted: BTreeSet<QueueId>,
+    /// The filled queues that are live, and that the operator has not chosen to replace. They are protected even while they are empty.
+    pub(super) protected: BTreeSet<QueueId>,
 }
 
 impl Targets {
@@ -323,7 +325,7 @@ impl Admin {
                 return !is_empty && !figures.is_some_and(fits);
             }
             // An empty reply queue must not block a policy for all queues.
-            (queue.durable && !targets.filled.contains(&queue.id)) || !is_empty
+            (queue.durable && !targets.filled.contains(&queue.id)) || targets.protected.contains(&queue.id) || !is_empty
         });
         let exchange = exchanges
             .into_iter()

@@ -87,15 +87,12 @@ impl Admin {
         found.map(|(_, name, value)| (name.to_owned(), value.clone())).collect()
     }
 
-    fn is_live(&self, claim: &Value) -> bool {
-        let owner = claim["run"].as_u64().zip(claim["member"].as_u64());
-        owner.is_some_and(|(run, member)| !self.node.peers().has_ended(OwnerNode { run, member }))
-    }
-
     /// The node on which a restore is running.
     pub(crate) fn restoring_node(&self) -> Option<String> {
-        let (_, claim) =
-            self.restore_parameters(RESTORE_CLAIM_PREFIX).into_iter().find(|(_, claim)| self.is_live(claim))?;
+        let (_, claim) = self
+            .restore_parameters(RESTORE_CLAIM_PREFIX)
+            .into_iter()
+            .find(|(_, claim)| self.node.is_live_restore_claim(claim))?;
         Some(claim["node"].as_str()?.to_owned())
     }
 
@@ -111,7 +108,7 @@ impl Admin {
         loop {
             let others =
                 self.restore_parameters(RESTORE_CLAIM_PREFIX).into_iter().filter(|(name, _)| *name != claim.name);
-            let (live, stale): (Vec<_>, Vec<_>) = others.partition(|(_, other)| self.is_live(other));
+            let (live, stale): (Vec<_>, Vec<_>) = others.partition(|(_, other)| self.node.is_live_restore_claim(other));
             let Some((name, other)) = live.first() else {
                 self.link.changes(stale.iter().map(|(name, _)| change(name, None)).collect()).await;
                 return Ok(claim);

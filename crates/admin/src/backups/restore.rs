@@ -17,6 +17,7 @@ use backup::{QueueEntry, QueueKind};
 use inboxes::{ClientInput, ConnectionHandle, Event, FeatureLevel, ShardInput, ShardSlot};
 use node::Node;
 use queue::{Batch, QueueId};
+use serde_json::json;
 use stream::{Record, StoredChunk};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
@@ -24,6 +25,7 @@ use topology::QueueRecord;
 
 use super::connected_clients::PublisherNames;
 use super::plan::backup_id;
+use super::queue_ttl::KeepAlive;
 use super::record::{Claim, NOTHING_MISSING, Progress};
 use super::{Connection, batches, on_thread, status};
 use crate::Admin;
@@ -76,7 +78,7 @@ impl Admin {
         self.add_pending_routes(&mut plan);
         let mut pauses = keep_pauses(&mut plan.manifest.definitions, &existing);
         let mqtt = self.plan_mqtt_sessions(&mut plan, &existing);
-        let (mut report, replaced) = self.plan_queues(&plan, &existing, &incomplete, &mqtt).await?;
+        let (mut report, replaced, live) = self.plan_queues(&plan, &existing, &incomplete, &mqtt).await?;
         report.notes.append(&mut pauses);
         report.notes.append(&mut retained.notes);
         report.problems.append(&mut retained.problems);
@@ -88,7 +90,9 @@ impl Admin {
         }
         self.check_disk_space(&plan, &report).await?;
         let mut definitions = plan.manifest.definitions.clone();
-        let routes = self.reconcile_definitions(&mut definitions, existing, &replaced, &plan, &mut report).await?;
+        let routes =
+            self.reconcile_definitions(&mut definitions, existing, &replaced, &live, &plan, &mut report).await?;
+        let stopped_links = self.protect_from_parameters(&plan, &mut definitions, &live, &mut report);
         self.check_storage_limits(&plan, &replaced, &mut report).await?;
         let Some(claim) = claim else { return connection.send(Kind::Control, serde_json::to_vec(&report)?).await };
         tracing::info!(messages = plan.manifest.messages(), "restore started");
@@ -106,6 +110,11 @@ impl Admin {
         if !plan.is_import {
             // The next change waits for the commit of this one.
             status::record_restore(&self.node);
+        }
+        let keep_alive =
+            KeepAlive::start(&self.node, plan.manifest.queues.iter().filter(|it| accepted.contains(&it.id)));
+        if !stopped_links.is_empty() {
+            self.restore_definitions(&claim, &plan, &json!({"parameters": stopped_links}), &mut report).await?;
         }
         self.begin_definitions(&claim, &plan, routes).await?;
         // Also after a failure, the queues that were deleted until then are declared again.
@@ -193,14 +202,15 @@ impl Admin {
             Vec::from_iter(rejected.into_values()).join(", ")
         );
 
+        // The restored queues and bindings have used memory that the plan does not estimate.
+        if self.has_memory_for_retained(&plan.manifest, plan.if_exists, &mut report).await {
+            self.restore_retained(&claim, &plan.manifest, plan.if_exists, &mut report).await?;
+        }
+        keep_alive.finish().await;
         for (entry, record) in entries.iter().filter(|(entry, _)| !entry.live.is_empty()) {
             if self.node.directory().vhost_of(record.id).is_none() {
                 report.problems.push(format!("{entry}, which expired or was deleted during the restore"));
             }
-        }
-        // The restored queues and bindings have used memory that the plan does not estimate.
-        if self.has_memory_for_retained(&plan.manifest, plan.if_exists, &mut report).await {
-            self.restore_retained(&claim, &plan.manifest, plan.if_exists, &mut report).await?;
         }
         self.restore_definitions(&claim, &plan, &last, &mut report).await?;
         if !lacks_queue {
