@@ -118,7 +118,7 @@ impl Machine {
             let Some(message) = self.cached(sequence) else {
                 self.reserve_ahead();
                 if cx.host.has_room(self.consumers.get(turn).id) {
-                    cx.check_late_reads()?;
+                    cx.check_read_limit()?;
                     self.load(sequence, cx)?;
                 } else if self.has_unknown_deadline(sequence) {
                     // An expired message parks no consumer.

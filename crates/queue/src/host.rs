@@ -12,9 +12,12 @@ const SLICE_MS: u64 = 10;
 const UNITS_PER_CHECK: u32 = 2048;
 /// The units that a read or write counts for.
 pub(crate) const DISK_UNITS: u32 = 512;
-/// Once this many bytes have been read after the end of the slice, nothing more is read for consumers. Each op has its own allowance, and
-/// a turn can have any number of ops.
-const MAX_LATE_READ_BYTES: u32 = 4 << 20;
+/// Once late and large reads add up to this many bytes, nothing more is read for consumers in the turn. A read is late after the end of
+/// the slice: each op has its own allowance, and a turn can have any number of ops.
+const MAX_LIMITED_READ_BYTES: u32 = 4 << 20;
+/// A read of this size is large. Within its slice, each shard could otherwise load several large messages before any connection can move
+/// one to disk.
+const LARGE_READ_BYTES: u32 = 2 << 20;
 
 /// A message that was read from disk.
 #[derive(Clone, Debug)]
@@ -138,8 +141,8 @@ pub(crate) struct Slice {
     /// When the clock was first read in this slice.
     began_ms: Option<u64>,
     is_over: bool,
-    /// The bytes that were read since it is over.
-    late_read_bytes: u32,
+    /// The bytes of its late and large reads.
+    limited_read_bytes: u32,
 }
 
 /// The node's memory budgets, as of the end of the last turn. The default is unlimited.
@@ -189,9 +192,9 @@ impl<A: Admission> Context<'_, A> {
     /// Precedes a read for a consumer.
     ///
     /// # Errors
-    /// The slice is over, and the allowances have already covered enough reads.
-    pub(crate) fn check_late_reads(&self) -> Result<(), Pause> {
-        if self.slice.late_read_bytes < MAX_LATE_READ_BYTES { Ok(()) } else { Err(Pause::SliceOver) }
+    /// The turn has reached [`MAX_LIMITED_READ_BYTES`].
+    pub(crate) fn check_read_limit(&self) -> Result<(), Pause> {
+        if self.slice.limited_read_bytes < MAX_LIMITED_READ_BYTES { Ok(()) } else { Err(Pause::SliceOver) }
     }
 
     /// Reads a chunk within the slice.
@@ -207,7 +210,9 @@ impl<A: Admission> Context<'_, A> {
         self.slice.units += units.min(UNITS_PER_CHECK);
         if self.slice.is_over {
             self.allowance = self.allowance.saturating_sub(units);
-            self.slice.late_read_bytes = self.slice.late_read_bytes.saturating_add(chunk.bytes);
+        }
+        if self.slice.is_over || chunk.bytes >= LARGE_READ_BYTES {
+            self.slice.limited_read_bytes = self.slice.limited_read_bytes.saturating_add(chunk.bytes);
         }
         messages.ok_or(Pause::Unreadable)
     }
