@@ -51,8 +51,9 @@ pub(crate) struct Client {
     stream: Box<dyn Stream>,
     /// Received bytes that are not handled yet.
     pub(crate) input: BytesMut,
-    /// Whether `input` has a whole read buffer. A waiting client keeps none, because a node can run thousands of them.
-    has_read_buffer: bool,
+    /// The input of a client that is not read, after `spooled_input`. `input` is empty meanwhile, and the next read restores it.
+    paused_input: BytesMut,
+    spooled_input: SpooledPrefix,
     /// The unwritten bytes after `spooled`. The buffer is freed when they are written.
     pub(crate) output: BytesMut,
     spooled: SpooledPrefix,
@@ -123,7 +124,8 @@ impl Client {
         Self {
             stream,
             input: BytesMut::new(),
-            has_read_buffer: false,
+            paused_input: BytesMut::new(),
+            spooled_input: SpooledPrefix::new(network.spool()),
             output: BytesMut::new(),
             spooled: SpooledPrefix::new(network.spool()),
             decoder: FrameDecoder::new(frame_max),
@@ -247,12 +249,16 @@ impl Client {
     /// # Errors
     /// The end of the connection.
     pub(crate) fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Error>> {
+        if self.spooled_input.len_with(&self.paused_input) > 0 {
+            self.input = self.spooled_input.take_with(&mut self.paused_input)?;
+            return Poll::Ready(Ok(()));
+        }
         // A frame is at most the decoder's limit and 8 bytes of tolerance, so the buffer stays below that and one read.
         self.input.reserve(READ_BYTES);
-        self.has_read_buffer = true;
         let polled = pin!(self.stream.read_buf(&mut self.input)).poll(context);
         if polled.is_pending() && self.input.is_empty() {
-            self.release_read_buffer();
+            // A waiting client keeps no read buffer, because a node can run thousands of them.
+            self.input = BytesMut::new();
         }
         let read = std::task::ready!(polled);
         self.last_read = Instant::now();
@@ -262,12 +268,6 @@ impl Client {
             Err(error) if error.kind() == std::io::ErrorKind::ConnectionReset => Err(Error::Hangup),
             Err(error) => Err(error.into()),
         })
-    }
-
-    fn release_read_buffer(&mut self) {
-        if std::mem::take(&mut self.has_read_buffer) {
-            self.input = BytesMut::from(&self.input[..]);
-        }
     }
 
     /// The number of unwritten bytes, in memory and on disk.
@@ -295,14 +295,15 @@ impl Client {
         Pin::new(&mut self.stream).poll_flush(context).map_err(Error::from)
     }
 
-    /// Sends a heartbeat when one is due, and notices when the broker has been silent for too long. `is_read`: the broker is listened to, and can be blamed for
-    /// silence.
+    /// Sends a heartbeat when one is due, and detects a silent broker. Without `is_read`, silence does not count, and the unhandled input
+    /// can move to disk until the next read.
     ///
     /// # Errors
     /// [`Error::Silence`]
     pub(crate) fn poll_tick(&mut self, context: &mut Context<'_>, is_read: bool) -> Result<(), Error> {
         if !is_read {
-            self.release_read_buffer();
+            self.paused_input.extend_from_slice(&std::mem::take(&mut self.input));
+            self.spooled_input.poll_stalled(context, &mut self.paused_input);
         }
         let Some(Heartbeats { every, silence, encode }) = self.heartbeats else { return Ok(()) };
         while self.timer.as_mut().poll(context).is_ready() {

@@ -1,4 +1,4 @@
-//! Moves the bytes that a stalled shovel cannot send to disk during a memory alarm.
+//! Moves the bytes that a stalled shovel cannot send or handle to disk during a memory alarm.
 //!
 //! The alarm itself can be what stalls the shovel. Its buffers would then keep the alarm set.
 
@@ -64,10 +64,32 @@ impl SpooledPrefix {
     /// Drops this many bytes of [`Self::front`].
     #[inline]
     pub(crate) fn advance(&mut self, tail: &mut BytesMut, bytes: usize) {
-        if self.block.is_empty() { tail.advance(bytes) } else { self.block.advance(bytes) }
+        if self.block.is_empty() {
+            tail.advance(bytes)
+        } else {
+            self.block.advance(bytes)
+        }
+        if self.block.is_empty() {
+            // An empty block would keep its allocation.
+            self.block = Bytes::new();
+        }
     }
 
-    /// Reports that the buffer cannot be sent now. While the tail has bytes, the task is woken regularly to call this again.
+    /// Takes the whole buffer.
+    ///
+    /// # Errors
+    /// The file is unreadable or corrupt.
+    pub(crate) fn take_with(&mut self, tail: &mut BytesMut) -> io::Result<BytesMut> {
+        let mut whole = BytesMut::new();
+        while self.len_with(&[]) > 0 {
+            whole.extend_from_slice(self.front(&[])?);
+            self.block = Bytes::new();
+        }
+        whole.unsplit(std::mem::take(tail));
+        Ok(whole)
+    }
+
+    /// Reports that the buffer cannot be used now. While the tail has bytes, the task is woken regularly to call this again.
     pub(crate) fn poll_stalled(&mut self, context: &mut Context<'_>, tail: &mut BytesMut) {
         let Some(spool) = &mut self.spool else { return };
         while !tail.is_empty()

@@ -32,8 +32,8 @@ use crate::spool::SpooledPrefix;
 use crate::transfer::{OUTPUT_HIGH, TURNS_PER_POLL};
 use crate::uri::Uri;
 
-/// Bytes in the pipe, each way: one read.
-const PIPE_BYTES: usize = 256 * 1024;
+/// The capacity of the pipe in each direction. Its buffer never shrinks, and cannot move to disk during a memory alarm.
+const PIPE_BYTES: usize = 16 * 1024;
 /// Largest frame in the pipe, in bytes: the largest that a broker at the other end may send.
 const PIPE_FRAME_BYTES: u32 = amqp::client::MAX_FRAME_BYTES;
 /// Largest message in bytes: a bridge has it in memory whole. The most that RabbitMQ can be set to take.
@@ -143,7 +143,7 @@ impl<L: Link> Bridge<L> {
 
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Error>> {
         for _ in 0..TURNS_PER_POLL {
-            self.take_remote()?;
+            let is_cut_short = self.take_remote()?;
             if self.phase == Phase::Closed {
                 return Poll::Ready(Ok(()));
             }
@@ -153,7 +153,7 @@ impl<L: Link> Bridge<L> {
             let listens = self.pipe.unwritten_bytes() < OUTPUT_HIGH;
             self.remote.poll_tick(context, listens)?;
             let _ = self.remote.poll_write(context)?;
-            let mut has_more = listens && self.remote.poll_read(context)?.is_ready();
+            let mut has_more = listens && (is_cut_short || self.remote.poll_read(context)?.is_ready());
             let reads_pipe = wants_more && self.remote.unwritten_bytes() < OUTPUT_HIGH;
             // This frees the read buffer of a pipe that is not read.
             self.pipe.poll_tick(context, reads_pipe)?;
@@ -166,8 +166,13 @@ impl<L: Link> Bridge<L> {
         Poll::Pending
     }
 
-    fn take_remote(&mut self) -> Result<(), Error> {
+    /// Handles the other broker's frames. Returns whether it has left some because the pipe is full. Those can move to disk, unlike a
+    /// message that the link has begun to assemble.
+    fn take_remote(&mut self) -> Result<bool, Error> {
         while let Some((frame, bytes)) = DECODER.decode(&self.remote.input)? {
+            if self.pipe.unwritten_bytes() >= OUTPUT_HIGH {
+                return Ok(true);
+            }
             if !frame.body.is_empty() {
                 match (Performative::decode(frame.body)?, self.phase) {
                     ((Performative::Detach(_), _), Phase::Detaching) if reason(frame.body).is_none() => {
@@ -184,7 +189,7 @@ impl<L: Link> Bridge<L> {
             }
             self.remote.input.advance(bytes);
         }
-        Ok(())
+        Ok(false)
     }
 
     /// Works off what the shovel sent, as far as the other broker takes it. Returns whether that was all.

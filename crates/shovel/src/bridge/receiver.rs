@@ -16,7 +16,7 @@ use crate::message::short_string;
 
 /// An envelope, or properties, with nothing in them.
 const EMPTY: &[u8] = &[0, 0];
-/// The size of a body frame in the pipe. Its readers buffer whole frames, and that input cannot move to disk during a memory alarm.
+/// The size of a body frame in the pipe. Its readers buffer whole frames.
 const BODY_FRAME_BYTES: u32 = 128 * 1024;
 
 /// The link.
