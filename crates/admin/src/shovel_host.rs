@@ -221,7 +221,7 @@ impl Spool for ShovelSpool {
         let (Self { node, file }, mut appended) = (self, 0);
         if node.alarms().is_memory_short() && !node.alarms().is_disk_short() {
             file.get_or_insert_with(|| SpooledOutput::new(node)).store(node, bytes.len(), |append| {
-                appended = bytes.chunks(BLOCK_BYTES).take_while(|block| append(block)).map(<[u8]>::len).sum();
+                appended = bytes.chunks(BLOCK_BYTES).take_while(|block| append(block, false)).map(<[u8]>::len).sum();
             });
             file.take_if(|file| file.is_empty());
         }

@@ -164,32 +164,46 @@ impl Outbox {
 
     /// Passes the bytes after those already offloaded to `store`, in blocks of at most `block_bytes`, until it returns `false`. Stored
     /// bytes are freed but remain pending. The caller returns them in the same order through [`Outbox::reload`].
-    pub fn offload(&mut self, block_bytes: usize, mut store: impl FnMut(&[u8]) -> bool) {
+    ///
+    /// The second argument of `store` is true for a slice of a large body. Other outboxes with that body pass the same slices.
+    pub fn offload(&mut self, block_bytes: usize, mut store: impl FnMut(&[u8], bool) -> bool) {
         let marker = self.queue.iter().position(|piece| matches!(piece, Piece::Offloaded));
         let queue = self.queue.split_off(marker.map_or(0, |index| index + 1));
         let queued_bytes = queue.iter().map(|piece| piece.as_ref().len()).sum();
         self.queued_bytes -= queued_bytes;
         let mut rest = Self { queue, queued_bytes, offloaded_bytes: 0, tail: std::mem::take(&mut self.tail) };
-        let mut block = Vec::with_capacity(block_bytes);
+        let mut copy = Vec::with_capacity(block_bytes);
         while !rest.is_empty() {
-            block.clear();
-            for piece in rest.writable() {
-                block.extend_from_slice(&piece[..piece.len().min(block_bytes - block.len())]);
-                if block.len() == block_bytes {
-                    break;
-                }
-            }
-            if !store(&block) {
+            let (block, is_shared) = rest.first_block(block_bytes, &mut copy);
+            let length = block.len();
+            if !store(block, is_shared) {
                 break;
             }
-            rest.advance(block.len());
+            rest.advance(length);
             self.queue.extend((self.offloaded_bytes == 0).then_some(Piece::Offloaded));
-            self.offloaded_bytes += block.len();
-            self.queued_bytes += block.len();
+            self.offloaded_bytes += length;
+            self.queued_bytes += length;
         }
         rest.shrink();
         self.queue.append(&mut rest.queue);
         (self.queued_bytes, self.tail) = (self.queued_bytes + rest.queued_bytes, rest.tail);
+    }
+
+    /// The next block to offload, and whether it is a slice of a large body. Other pieces are joined in `copy`.
+    fn first_block<'a>(&'a self, block_bytes: usize, copy: &'a mut Vec<u8>) -> (&'a [u8], bool) {
+        let is_large = |piece: &Piece| matches!(piece, Piece::Body(body) if body.len() >= block_bytes);
+        if let Some(body) = self.queue.front().filter(|piece| is_large(piece)).map(AsRef::as_ref) {
+            // The blocks are aligned with the end of the body, because each socket has taken a different part of its start.
+            return (&body[..(body.len() - 1) % block_bytes + 1], true);
+        }
+        copy.clear();
+        for (index, piece) in self.writable().enumerate() {
+            if copy.len() == block_bytes || self.queue.get(index).is_some_and(is_large) {
+                break;
+            }
+            copy.extend_from_slice(&piece[..piece.len().min(block_bytes - copy.len())]);
+        }
+        (copy, false)
     }
 
     /// Whether nothing can be written before the next [`Outbox::reload`].
@@ -327,7 +341,7 @@ mod tests {
                 let piece: Vec<u8> = (round..=round + round * 997 % 9000).map(|it| it.to_le_bytes()[0]).collect();
                 expected.extend_from_slice(&piece);
                 outbox.bytes(piece.into());
-                outbox.offload(3000, |block| {
+                outbox.offload(3000, |block, _| {
                     let has_room = stored.len() < round % 5;
                     stored.extend(has_room.then(|| Bytes::copy_from_slice(block)));
                     has_room

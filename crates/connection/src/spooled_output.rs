@@ -7,7 +7,7 @@ use std::io;
 use std::time::Instant;
 
 use amqp::Outbox;
-use durable::Spool;
+use durable::BlockSpool;
 use inboxes::ConnectionHandle;
 use node::{Node, Reservation};
 
@@ -74,37 +74,36 @@ impl OffloadSchedule {
     }
 }
 
-/// Output in a temporary file, as blocks that are read in the order of their writing.
+/// Output in temporary files, as blocks that are read in the order of their writing. Connections share the blocks of a large body.
 #[derive(Debug)]
 pub struct SpooledOutput {
     /// Its file is closed after each use, because the connection limit allows for only one file descriptor per client.
-    spool: Spool,
-    /// The disk space of `spool`.
-    reservations: Vec<Reservation>,
+    spool: BlockSpool<Reservation>,
 }
 
 impl SpooledOutput {
     /// An empty one, which has no file yet.
     pub fn new(node: &Node) -> Box<Self> {
-        Box::new(Self { spool: Spool::new(node.store().fs(), node.store().dir()), reservations: Vec::new() })
+        Box::new(Self { spool: BlockSpool::new(node.store().fs(), node.store().dir(), node.alarms().spooled_blocks()) })
     }
 
     /// The part of the `resident_bytes` of an outbox that is worth an offload. The first offload has no minimum size, because the last
     /// unwritten bytes of a message keep its whole buffer allocated.
     pub fn movable_bytes(spooled: Option<&Self>, resident_bytes: usize) -> usize {
-        let has_offloaded = spooled.is_some_and(|it| !it.reservations.is_empty());
+        let has_offloaded = spooled.is_some_and(|it| !it.is_empty());
         if has_offloaded && resident_bytes <= MIN_OFFLOAD_BYTES { 0 } else { resident_bytes }
     }
 
     /// Calls `write` with a function that appends a block, if the disk has room for `bytes`. Once that function has returned `false`,
-    /// it always does.
-    pub fn store(&mut self, node: &Node, bytes: usize, write: impl FnOnce(&mut dyn FnMut(&[u8]) -> bool)) {
-        let Some(reservation) = node.alarms().reserve_spool_space(bytes as u64) else { return };
-        let before = self.spool.unread_bytes();
-        write(&mut |block| self.spool.append(block));
+    /// it always does. Its second argument says that other connections may store the same slice of memory.
+    pub fn store(&mut self, node: &Node, bytes: usize, write: impl FnOnce(&mut dyn FnMut(&[u8], bool) -> bool)) {
+        let Some(mut reservation) = node.alarms().reserve_spool_space(bytes as u64) else { return };
+        let before = self.spool.written_bytes();
+        write(&mut |block, is_shared| self.spool.append(block, is_shared));
         self.spool.close();
-        if self.spool.unread_bytes() > before {
-            self.reservations.push(reservation);
+        reservation.shrink_to(self.spool.written_bytes() - before);
+        if reservation.bytes() > 0 {
+            self.spool.keep(reservation);
         }
     }
 
@@ -119,9 +118,7 @@ impl SpooledOutput {
     /// # Errors
     /// The file is unreadable or corrupt.
     pub fn read_block(&mut self) -> io::Result<Vec<u8>> {
-        let block = self.spool.read_block();
-        self.spool.close();
-        block
+        self.spool.read_block()
     }
 
     /// Reads the next block if the outbox needs it.
@@ -137,6 +134,6 @@ impl SpooledOutput {
 
     /// Whether all blocks have been read.
     pub fn is_empty(&self) -> bool {
-        self.spool.unread_bytes() == 0
+        self.spool.is_empty()
     }
 }

@@ -8,7 +8,7 @@ use node::Node;
 use queue::{Message, MessageRef};
 use session::Delivered;
 
-use crate::spooled_output::SpooledOutput;
+use crate::spooled_output::{BLOCK_BYTES, SpooledOutput};
 
 /// A queue of deliveries, each with a `T` of its adapter.
 #[derive(Debug)]
@@ -86,7 +86,7 @@ impl<T> WaitingDeliveries<T> {
             for (delivered, _) in self.entries.range_mut(first..) {
                 let Stored::InMemory(message) = &delivered.message else { continue };
                 let (layout, bytes) = message.layout();
-                if !append(bytes) {
+                if !append(bytes, bytes.len() >= BLOCK_BYTES) {
                     return;
                 }
                 delivered.message = Stored::OnDisk(layout);

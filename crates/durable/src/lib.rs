@@ -10,6 +10,7 @@
 mod annotations;
 mod aside;
 mod batch_results;
+mod block_spool;
 mod capture;
 pub mod catch_up;
 pub mod entry;
@@ -35,6 +36,7 @@ pub mod stored;
 pub use annotations::annotations;
 pub use aside::{FoundMessage, message_to_exact_json, message_to_json, read_aside};
 pub use batch_results::{BatchId, BatchResult, BatchResults, RemovalStatus};
+pub use block_spool::{BlockSpool, SharedBlocks};
 pub use capture::{Capture, CaptureError, CapturedQueue};
 pub use looking::read_to_look;
 pub use moving::{Files, Guard, Moved};

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use durable::SharedBlocks;
 use inboxes::{Connections, Event};
 use parking_lot::Mutex;
 use replication::Driver;
@@ -31,7 +32,7 @@ const ALARM_BUDGET_DIVISOR: u64 = 8;
 /// What all disconnected clients together may still publish during one alarm. One connection can have as much in flight when an alarm
 /// is set.
 const DISCONNECTED_ALLOWANCE_BYTES: u64 = 1 << 20;
-/// Spooled output takes at most this multiple of the watermark. Connections can share a message in memory, but each has its own file.
+/// Spooled output takes at most this multiple of the watermark.
 const MAX_SPOOLED_WATERMARKS: u64 = 16;
 /// The read-ahead of waiting stream consumers takes at most this fraction of the watermark, which leaves room for the body cache.
 const READ_AHEAD_DIVISOR: u64 = 8;
@@ -83,6 +84,7 @@ pub struct Alarms {
     announced: Mutex<[bool; 2]>,
     /// The sum of all [`Reservation`]s of disk space.
     spooled_bytes: Arc<AtomicU64>,
+    spooled_blocks: Arc<SharedBlocks<Reservation>>,
     /// The sum of all [`Reservation`]s of read-ahead.
     read_ahead_bytes: Arc<AtomicU64>,
     /// The sum of all [`Reservation`]s of routes.
@@ -122,6 +124,13 @@ impl Reservation {
         (sum <= limit).then_some(reservation)
     }
 
+    /// Releases the part above `bytes`.
+    pub fn shrink_to(&mut self, bytes: u64) {
+        let excess = self.bytes.saturating_sub(bytes);
+        self.total.fetch_sub(excess, Ordering::Relaxed);
+        self.bytes -= excess;
+    }
+
     /// Its size.
     #[must_use]
     pub fn bytes(&self) -> u64 {
@@ -157,6 +166,7 @@ impl Alarms {
             is_above_watermark: Mutex::new(false),
             announced: Mutex::new([false; 2]),
             spooled_bytes: Arc::default(),
+            spooled_blocks: Arc::default(),
             read_ahead_bytes: Arc::default(),
             route_bytes: Arc::default(),
             retained_searches: Arc::default(),
@@ -309,6 +319,11 @@ impl Alarms {
         let room = free.saturating_sub(self.settings.disk_free_limit_bytes.bytes()).saturating_sub(bytes);
         let limit = room.min(self.settings.memory_high_watermark_bytes.bytes().saturating_mul(MAX_SPOOLED_WATERMARKS));
         Reservation::within(limit, &self.spooled_bytes, bytes)
+    }
+
+    /// The blocks of spooled output that connections share.
+    pub fn spooled_blocks(&self) -> &Arc<SharedBlocks<Reservation>> {
+        &self.spooled_blocks
     }
 
     /// Counts the data that a waiting stream consumer has read ahead. After `None`, the consumer must free it.

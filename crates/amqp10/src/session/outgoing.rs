@@ -215,15 +215,17 @@ impl Session {
 
     /// Passes the waiting messages to `store` in blocks of at most `block_bytes`, and frees them. After `store` has returned `false`, it
     /// must accept no further block, because the blocks of the message at which it failed are never reloaded.
-    pub fn offload(&mut self, block_bytes: usize, mut store: impl FnMut(&[u8]) -> bool) {
+    ///
+    /// The second argument of `store` is true for a whole block of a body, which other sessions can share.
+    pub fn offload(&mut self, block_bytes: usize, mut store: impl FnMut(&[u8], bool) -> bool) {
         let first = self.first_movable();
         for waiting in self.waiting.range_mut(first..) {
             let Waiting::Message { parcel: Parcel { payload, .. }, offloaded, .. } = waiting else { continue };
-            if ![&payload.head, &payload.body, &payload.tail]
-                .into_iter()
-                .flat_map(|it| it.chunks(block_bytes))
-                .all(&mut store)
-            {
+            if ![(&payload.head, false), (&payload.body, true), (&payload.tail, false)].into_iter().all(
+                |(part, is_body)| {
+                    part.chunks(block_bytes).all(|block| store(block, is_body && block.len() == block_bytes))
+                },
+            ) {
                 return;
             }
             *offloaded = std::mem::take(payload).len();
