@@ -41,6 +41,11 @@ impl WebSocket {
         }
     }
 
+    /// The TCP socket, for raw frames.
+    pub fn socket(&mut self) -> &mut TcpStream {
+        self.socket.get_mut()
+    }
+
     /// Sends a ping. Reads skip its pong.
     pub fn ping(&mut self) {
         self.socket.get_mut().write_all(&[0x89, 0x80, 0, 0, 0, 0]).expect("the socket is open");

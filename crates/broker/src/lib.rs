@@ -7,7 +7,7 @@ mod broker;
 
 pub use broker::{Broker, join_cluster};
 pub use cluster::{MAX_MEMBERS, MemberId};
-pub use connection::{Acceptor, ListenerProtocol, Pipe, StompSettings, Transport};
+pub use connection::{Acceptor, ListenerProtocol, StompSettings, Transport};
 pub use durable::{
     FOUNDED_ON_EMPTY_DISK, FoundMessage, HANDOVER, HANDOVER_INCOMPLETE, HISTORY, dismissal, erase,
     give_up_wiped_identity, has_grown, is_awaiting_nodes, is_founded_on_empty_disk, is_leaving, is_repairing,

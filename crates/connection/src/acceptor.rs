@@ -10,16 +10,18 @@ use std::time::Instant;
 use inboxes::unmapped;
 use node::Node;
 use session::Session;
+use tls::TlsSession;
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio_rustls::rustls::ServerConfig;
+use websocket::WebSocket;
 
 use crate::amqp::Amqp;
 use crate::connection::Connection;
 use crate::mqtt::Mqtt;
 use crate::protocol::{Protocol, Wire};
-use crate::socket::{Pipe, Socket, TlsSocket};
+use crate::socket::{Socket, TlsSocket};
 use crate::stomp::{Stomp, StompSettings};
 use crate::task::SharedTask;
 
@@ -58,8 +60,8 @@ pub enum Transport {
     Tcp(TcpStream),
     /// TCP with a TLS handshake still to be done. It counts against the protocol's handshake timeout.
     Tls(TcpStream, Arc<ServerConfig>),
-    /// A relay, such as a WebSocket.
-    Pipe(Box<Pipe>),
+    /// An upgraded WebSocket, and its TLS session if it has one.
+    WebSocket(Box<WebSocket>, Option<TlsSession>),
 }
 
 /// Starts connections on the runtime on which [`Acceptor::accept`] is called.
@@ -79,9 +81,13 @@ impl Acceptor {
 
     /// Serves a client until it disconnects.
     pub fn accept(&self, protocol: &ListenerProtocol, transport: Transport, peer: SocketAddr) {
+        let mut websocket_tls = None;
         let socket = match transport {
             Transport::Tcp(stream) => Socket::Plain(stream),
-            Transport::Pipe(pipe) => Socket::Pipe(pipe),
+            Transport::WebSocket(stream, tls) => {
+                websocket_tls = tls;
+                Socket::Web(stream)
+            }
             Transport::Tls(stream, config) => match TlsSocket::new(stream, peer, config) {
                 Ok(tls) => Socket::Tls(Box::new(tls)),
                 Err(error) => return tracing::error!(%peer, "cannot set up TLS for a client connection: {error}"),
@@ -89,26 +95,31 @@ impl Acceptor {
         };
         let wire = Wire::new(self.node.settings().handshake_timeout);
         match protocol {
-            ListenerProtocol::Amqp => self.start(Amqp::AwaitingHeader, wire, socket, peer),
+            ListenerProtocol::Amqp => self.start(Amqp::AwaitingHeader, wire, socket, websocket_tls, peer),
             ListenerProtocol::Mqtt => {
-                let mqtt = Mqtt::new(&self.node, matches!(socket, Socket::Pipe(_)));
-                self.start(mqtt, Wire::new(self.node.settings().mqtt.login_timeout), socket, peer);
+                let mqtt = Mqtt::new(&self.node, matches!(socket, Socket::Web(_)));
+                self.start(mqtt, Wire::new(self.node.settings().mqtt.login_timeout), socket, websocket_tls, peer);
             }
             ListenerProtocol::Stomp(settings) => {
-                let stomp = Stomp::new(Arc::clone(settings), matches!(socket, Socket::Pipe(_)));
-                self.start(stomp, Wire::new(settings.login_timeout), socket, peer);
+                let stomp = Stomp::new(Arc::clone(settings), matches!(socket, Socket::Web(_)));
+                self.start(stomp, Wire::new(settings.login_timeout), socket, websocket_tls, peer);
             }
         }
     }
 
-    fn start<P: Protocol>(&self, protocol: P, mut wire: Wire, mut socket: Socket, peer: SocketAddr) {
+    fn start<P: Protocol>(
+        &self,
+        protocol: P,
+        mut wire: Wire,
+        socket: Socket,
+        websocket_tls: Option<TlsSession>,
+        peer: SocketAddr,
+    ) {
         if let (Socket::Tls(_), Some(timeout)) = (&socket, self.node.settings().tls_handshake_timeout) {
             wire.limit_tls_handshake(timeout);
         }
         let mut session = Session::new(&self.node, unmapped(peer), socket.local_addr().map(unmapped), Instant::now());
-        if let Socket::Pipe(pipe) = &mut socket
-            && let Some(tls) = pipe.tls.take()
-        {
+        if let Some(tls) = websocket_tls {
             session.set_tls(tls);
         }
         // A TLS handshake takes a millisecond, which is too long for this thread.

@@ -30,7 +30,7 @@ pub(crate) struct Connection<P> {
     /// When a write failed. Output is discarded from then on, but the input that has arrived is still handled.
     write_failed_at: Option<Instant>,
     /// Raises [`MAX_OUTBOX_BYTES`] until the outbox is empty.
-    extra_outbox: Option<Reservation>,
+    extra_outbox: Option<Box<Reservation>>,
     /// Exists while a part of the outbox is on disk. The next bytes to write are in memory.
     spooled: Option<Box<SpooledOutput>>,
     offloads: OffloadSchedule,
@@ -65,7 +65,7 @@ impl<P: Protocol> Connection<P> {
 
     #[inline]
     fn is_outbox_full(&self) -> bool {
-        let extra = || self.extra_outbox.as_ref().map_or(0, Reservation::bytes);
+        let extra = || self.extra_outbox.as_deref().map_or(0, Reservation::bytes);
         let excess = self.wire.outbox.len().checked_sub(MAX_OUTBOX_BYTES + self.session.unwritten_cost());
         excess.is_some_and(|excess| excess as u64 >= extra())
     }
@@ -81,7 +81,7 @@ impl<P: Protocol> Connection<P> {
             limit_bytes = MAX_OUTBOX_BYTES as u64 + extra.bytes(),
             "the client does not read its returned messages and replies; its input is paused when they reach the limit"
         );
-        self.extra_outbox = Some(extra);
+        self.extra_outbox = Some(Box::new(extra));
     }
 
     /// Whether the socket is to be closed once the outbox is empty.

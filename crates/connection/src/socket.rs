@@ -1,16 +1,17 @@
-//! The socket of a connection, with or without TLS, or a pipe to the relay that has it. Which it is costs the plain one a branch and nothing more.
+//! The socket of a connection: TCP, TLS or WebSocket.
 
 use std::io::{self, IoSlice, Read as _, Write};
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker, ready};
+use std::task::{Context, Poll, ready};
 
 use runtime::{DisconnectWatch, pool};
 use tls::TlsSession;
-use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::rustls::{Error, ServerConfig, ServerConnection};
+use websocket::WebSocket;
 
 /// The least that is read at once from a socket with TLS: most of a record has to be there before any of it can be used.
 const MIN_READ: usize = 4096;
@@ -19,33 +20,16 @@ const MIN_READ: usize = 4096;
 pub(crate) enum Socket {
     Plain(TcpStream),
     Tls(Box<TlsSocket>),
-    Pipe(Box<Pipe>),
-}
-
-/// A client that comes in another way than over TCP alone, as over WebSocket: the relay that has its socket passes on what it says.
-#[derive(Debug)]
-pub struct Pipe {
-    /// The bytes from the client.
-    pub input: DuplexStream,
-    /// The bytes to the client. Writes fail once the client has disconnected, and the remaining input can still be read.
-    pub output: DuplexStream,
-    /// Our end of the socket.
-    pub local: Option<SocketAddr>,
-    /// What was agreed on, if there is TLS.
-    pub tls: Option<TlsSession>,
+    Web(Box<WebSocket>),
 }
 
 impl Socket {
-    /// Our end of it.
+    /// The address of the listener.
     pub(crate) fn local_addr(&self) -> Option<SocketAddr> {
-        match self {
-            Self::Plain(stream) => stream.local_addr().ok(),
-            Self::Tls(tls) => tls.stream.local_addr().ok(),
-            Self::Pipe(pipe) => pipe.local,
-        }
+        self.tcp()?.local_addr().ok()
     }
 
-    /// Has the socket watched by the runtime that this runs on.
+    /// Registers the socket with the current runtime. A WebSocket stays with the workers, which have upgraded it.
     pub(crate) fn move_here(self) -> io::Result<Self> {
         let moved = |stream: TcpStream| TcpStream::from_std(stream.into_std()?);
         Ok(match self {
@@ -54,32 +38,30 @@ impl Socket {
                 let TlsSocket { stream, session, peer, rest } = *tls;
                 Self::Tls(Box::new(TlsSocket { stream: moved(stream)?, session, peer, rest }))
             }
-            pipe @ Self::Pipe(_) => pipe,
+            web @ Self::Web(_) => web,
         })
     }
 
-    /// The TCP socket, unless a relay owns it.
+    /// The TCP socket below it.
     pub(crate) fn tcp(&self) -> Option<&TcpStream> {
         match self {
             Self::Plain(stream) => Some(stream),
             Self::Tls(tls) => Some(&tls.stream),
-            Self::Pipe(_) => None,
+            Self::Web(web) => web.tcp(),
         }
     }
 
-    /// Whether the client has disconnected. This reads no input. A write must follow if output waits, because this can replace its waker.
+    /// Whether the client has disconnected. This reads no input. A write must follow, because this can add a WebSocket ping.
     pub(crate) fn is_closed(&mut self, watch: &mut DisconnectWatch) -> bool {
-        let Self::Pipe(pipe) = self else { return self.tcp().is_some_and(|stream| watch.is_closed(stream)) };
-        matches!(
-            Pin::new(&mut pipe.output).poll_write(&mut Context::from_waker(Waker::noop()), &[]),
-            Poll::Ready(Err(_))
-        )
+        let has_ended = if let Self::Web(web) = self { web.probe() } else { false };
+        has_ended || self.tcp().is_some_and(|stream| watch.is_closed(stream))
     }
 
     /// Whether all that was written is in the socket.
     pub(crate) fn is_flushed(&self) -> bool {
         match self {
-            Self::Plain(_) | Self::Pipe(_) => true,
+            Self::Plain(_) => true,
+            Self::Web(web) => web.is_flushed(),
             Self::Tls(tls) => !tls.session.wants_write(),
         }
     }
@@ -88,7 +70,9 @@ impl Socket {
 /// A way to write: at once, or as a task that is woken when there is room.
 pub(crate) trait Transmit {
     fn send(&mut self, stream: &mut TcpStream, slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>>;
-    fn send_piped(&mut self, pipe: &mut DuplexStream, slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>>;
+
+    /// Runs an operation that needs the waker of the connection's task. It is pending on any other thread.
+    fn in_task<T>(&mut self, poll: impl FnOnce(&mut Context<'_>) -> Poll<T>) -> Poll<T>;
 }
 
 impl Transmit for Context<'_> {
@@ -100,12 +84,12 @@ impl Transmit for Context<'_> {
         }
     }
 
-    fn send_piped(&mut self, pipe: &mut DuplexStream, slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
-        Pin::new(pipe).poll_write_vectored(self, slices)
+    fn in_task<T>(&mut self, poll: impl FnOnce(&mut Context<'_>) -> Poll<T>) -> Poll<T> {
+        poll(self)
     }
 }
 
-/// Writes as much as there is room for. A pipe is left to the connection's task.
+/// Writes as much as there is room for. A WebSocket is left to the connection's task.
 pub(crate) struct AtOnce;
 
 impl Transmit for AtOnce {
@@ -116,7 +100,7 @@ impl Transmit for AtOnce {
         }
     }
 
-    fn send_piped(&mut self, _pipe: &mut DuplexStream, _slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+    fn in_task<T>(&mut self, _poll: impl FnOnce(&mut Context<'_>) -> Poll<T>) -> Poll<T> {
         Poll::Pending
     }
 }

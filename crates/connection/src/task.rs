@@ -27,6 +27,7 @@ use tokio::time::Sleep;
 use crate::connection::Connection;
 use crate::protocol::{Phase, Protocol};
 use crate::socket::{AtOnce, Socket, Transmit};
+use crate::spooled_input::SpooledInput;
 use crate::traffic::Traffic;
 
 /// The turns after which a busy connection yields to other tasks.
@@ -39,6 +40,8 @@ const MAX_IO_SLICES: usize = 64;
 const SMALL_REST: usize = 4096;
 /// A frame of this size is read by itself.
 const LARGE_FRAME_BYTES: usize = pool::READ_BYTES / 2;
+/// A larger read buffer counts against the watermark before it is allocated, and is freed after its frame.
+const OVERSIZED_BYTES: usize = 4 * pool::READ_BYTES;
 /// What is read beyond a large frame: enough for the small frames that usually precede the next large one, and for its header.
 const LOOKAHEAD_BYTES: usize = 1024;
 /// The polls after which a connection counts as long-lived. A client that connects, declares, publishes and leaves needs fewer.
@@ -60,6 +63,7 @@ impl<P: Protocol> SharedTask<P> {
             connection,
             input: Vec::new(),
             input_bytes: 0,
+            spooled_input: None,
             events: Vec::new(),
             timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
             timer_phase: None,
@@ -170,6 +174,8 @@ struct ConnectionTask<P: Protocol> {
     input: Vec<u8>,
     /// The used length of `input`.
     input_bytes: usize,
+    /// Precedes `input`.
+    spooled_input: Option<Box<SpooledInput>>,
     events: Vec<Event>,
     timer: Pin<Box<Sleep>>,
     /// The phase that the timer was set for.
@@ -217,11 +223,11 @@ impl<P: Protocol> ConnectionTask<P> {
         polled
     }
 
-    /// Whether to move to the log thread. The relay of a pipe would stay on the workers.
+    /// Whether to move to the log thread. The socket of a WebSocket would stay with the workers.
     fn wants_host(&self) -> bool {
         self.traffic.has_become_light()
             && self.connection.session.node().groups().log_host().is_open()
-            && !matches!(self.stream, Some(Socket::Pipe(_)))
+            && !matches!(self.stream, Some(Socket::Web(_)))
     }
 
     fn turns(&mut self, context: &mut Context<'_>) -> Poll<()> {
@@ -231,7 +237,8 @@ impl<P: Protocol> ConnectionTask<P> {
             if !self.check_blocked_client() {
                 return Poll::Ready(());
             }
-            progress |= self.take_rest();
+            let Ok(has_used_rest) = self.take_rest() else { return Poll::Ready(()) };
+            progress |= has_used_rest;
             for _ in 0..READS_PER_TURN {
                 match self.read(context) {
                     Poll::Ready(Ok(is_full)) => {
@@ -271,6 +278,7 @@ impl<P: Protocol> ConnectionTask<P> {
             progress |= self.is_watch_outdated();
             progress |= self.tick(context);
             if !progress && self.connection.session.handle().mailbox.poll_ready(context).is_pending() {
+                self.spool_input();
                 return Poll::Pending;
             }
         }
@@ -341,7 +349,7 @@ impl<P: Protocol> ConnectionTask<P> {
         self.connection.wire.outbox.is_empty() && self.is_flushed() && is_sent && !reads_on && !is_over && is_timed
     }
 
-    /// Whether the TLS layer holds no unwritten bytes.
+    /// Whether the TLS or WebSocket layer holds no unwritten bytes.
     fn is_flushed(&self) -> bool {
         self.stream.as_ref().is_none_or(Socket::is_flushed)
     }
@@ -367,15 +375,55 @@ impl<P: Protocol> ConnectionTask<P> {
         true
     }
 
-    /// Offers the unhandled input again.
-    fn take_rest(&mut self) -> bool {
-        if !self.connection.wants_input() {
-            return false;
-        }
+    /// Offers the unhandled input again. Returns whether any was used. `Err`: the connection is over.
+    fn take_rest(&mut self) -> Result<bool, ()> {
         // This also runs without input, so that the end of a wait for metadata does not apply to input that arrives much later.
-        let used = self.connection.input(&self.input[..self.input_bytes]);
+        if self.connection.wants_input() { self.offer_input() } else { Ok(false) }
+    }
+
+    /// Passes the unhandled input to the connection. Returns whether any was used. `Err`: the connection is over.
+    #[inline]
+    fn offer_input(&mut self) -> Result<bool, ()> {
+        if let Some(spooled) = self.spooled_input.take_if(|it| it.is_complete(self.input_bytes)) {
+            self.restore_input(spooled)?;
+        }
+        let offered_bytes = if self.spooled_input.is_some() { 0 } else { self.input_bytes };
+        let used = self.connection.input(&self.input[..offered_bytes]);
         self.keep_rest(used);
-        used > 0
+        Ok(used > 0)
+    }
+
+    /// Frees the read buffer of a sleeping connection during a memory alarm.
+    fn spool_input(&mut self) {
+        let (session, input) = (&self.connection.session, &self.input[..self.input_bytes]);
+        let alarms = session.node().alarms();
+        if self.input.len() <= SMALL_REST || !alarms.is_memory_short() || alarms.is_disk_short() {
+            return;
+        }
+        if self.spooled_input.is_none() {
+            let large_frame =
+                || self.connection.frame_bytes(input).filter(|bytes| *bytes > OVERSIZED_BYTES.max(input.len()));
+            self.spooled_input = session.is_blocked().then_some(0).or_else(large_frame).map(SpooledInput::new);
+        }
+        if let Some(spooled) = &mut self.spooled_input {
+            self.input.truncate(self.input_bytes);
+            spooled.spool(session.node(), &mut self.input);
+            self.input_bytes = self.input.len();
+        }
+    }
+
+    #[cold]
+    fn restore_input(&mut self, mut spooled: Box<SpooledInput>) -> Result<(), ()> {
+        match spooled.restore(self.connection.session.node(), &self.input[..self.input_bytes]) {
+            Ok(Some(whole)) => (self.input_bytes, self.input) = (whole.len(), whole),
+            Ok(None) => {}
+            Err(error) => {
+                tracing::error!(connection = %self.connection.session.log_name(), "{error}; closing the connection");
+                self.connection.end_of_input();
+                return Err(());
+            }
+        }
+        Ok(())
     }
 
     /// Reads once. Returns whether that filled the buffer. `Err`: the connection is over.
@@ -388,7 +436,7 @@ impl<P: Protocol> ConnectionTask<P> {
         let mut buffer = ReadBuf::new(&mut self.input[self.input_bytes..end]);
         let polled = match stream {
             Socket::Plain(stream) => Pin::new(stream).poll_read(context, &mut buffer),
-            Socket::Pipe(pipe) => Pin::new(&mut pipe.input).poll_read(context, &mut buffer),
+            Socket::Web(web) => web.poll_read(context, &mut buffer),
             Socket::Tls(tls) => {
                 let polled = tls.poll_read(context, &mut buffer);
                 if self.connection.session.tls().is_none()
@@ -414,9 +462,7 @@ impl<P: Protocol> ConnectionTask<P> {
                 }
                 self.connection.received(bytes);
                 self.traffic.count(bytes);
-                let used = self.connection.input(&self.input[..self.input_bytes]);
-                self.keep_rest(used);
-                Poll::Ready(Ok(is_full))
+                Poll::Ready(self.offer_input().map(|_| is_full))
             }
             Poll::Ready(Err(error)) => {
                 tracing::debug!(%error, "cannot read from a client");
@@ -432,7 +478,9 @@ impl<P: Protocol> ConnectionTask<P> {
 
     /// Makes `input` large enough for another read, and for the whole current frame. Returns where the read ends.
     fn make_room(&mut self) -> usize {
-        let frame = self.connection.frame_bytes(&self.input[..self.input_bytes]).unwrap_or(0);
+        let starts_frame = self.spooled_input.is_none();
+        let frame =
+            starts_frame.then(|| self.connection.frame_bytes(&self.input[..self.input_bytes])).flatten().unwrap_or(0);
         // A read stops soon after a large frame, so that little of the next frame has to be moved to the front of the buffer.
         let is_large = frame >= LARGE_FRAME_BYTES && frame > self.input_bytes;
         let wanted = if is_large { frame + LOOKAHEAD_BYTES } else { frame.max(self.input_bytes + 1) };
@@ -440,7 +488,11 @@ impl<P: Protocol> ConnectionTask<P> {
             let mut buffer = pool::take_read();
             if buffer.len() < wanted {
                 // The buffer doubles for a frame of unknown size.
-                buffer.resize(if frame == 0 { wanted.next_power_of_two() } else { wanted }, 0);
+                let size = if frame == 0 { wanted.next_power_of_two() } else { wanted };
+                // Many clients can begin a large message between two regular checks of the memory.
+                let _reserved =
+                    (size > OVERSIZED_BYTES).then(|| self.connection.session.node().alarms().reserve(size as u64));
+                buffer.resize(size, 0);
             }
             buffer[..self.input_bytes].copy_from_slice(&self.input[..self.input_bytes]);
             self.input = buffer;
@@ -458,7 +510,7 @@ impl<P: Protocol> ConnectionTask<P> {
         self.input.copy_within(used..self.input_bytes, 0);
         self.input_bytes -= used;
         // An alarm can block the next frame for long, and a buffer that has grown would prolong the alarm.
-        let is_oversized = used > 0 && self.input.len() > 4 * pool::READ_BYTES && self.input_bytes < pool::READ_BYTES;
+        let is_oversized = used > 0 && self.input.len() > OVERSIZED_BYTES && self.input_bytes < pool::READ_BYTES;
         if is_oversized || self.input_bytes <= SMALL_REST && self.input.len() >= pool::READ_BYTES {
             let small = self.input[..self.input_bytes].to_vec();
             pool::put_read(std::mem::replace(&mut self.input, small));
@@ -477,7 +529,7 @@ impl<P: Protocol> ConnectionTask<P> {
             let written = match stream {
                 Socket::Plain(stream) => transmit.send(stream, &slices[..count]),
                 Socket::Tls(tls) => tls.write(&slices[..count], transmit),
-                Socket::Pipe(pipe) => transmit.send_piped(&mut pipe.output, &slices[..count]),
+                Socket::Web(web) => transmit.in_task(|context| web.poll_write(context, &slices[..count])),
             };
             match written {
                 Poll::Ready(Ok(0)) => return Err(io::ErrorKind::WriteZero.into()),
@@ -490,13 +542,13 @@ impl<P: Protocol> ConnectionTask<P> {
                 Poll::Pending => break,
             }
         }
-        // TLS has output of its own, such as its handshake, and may hold records for which the socket had no room.
-        if let Socket::Tls(tls) = stream
-            && let Poll::Ready(Err(error)) = tls.flush(transmit)
-        {
-            return Err(error);
-        }
-        Ok(any)
+        // TLS and WebSocket have output of their own, and may hold bytes for which the socket had no room.
+        let flushed = match stream {
+            Socket::Plain(_) => return Ok(any),
+            Socket::Tls(tls) => tls.flush(transmit),
+            Socket::Web(web) => transmit.in_task(|context| web.poll_flush(context)),
+        };
+        if let Poll::Ready(Err(error)) = flushed { Err(error) } else { Ok(any) }
     }
 }
 

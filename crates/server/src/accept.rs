@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use broker::tls::{self, ServerConfig, TlsSession};
-use broker::{Acceptor, Broker, Pipe, Transport};
+use broker::{Acceptor, Broker, Transport};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -172,13 +172,10 @@ impl Shared {
             return tracing::warn!(%peer, "refused a WebSocket connection: the listener's max_connections is reached");
         };
         let upgraded = async move {
-            let local = incoming.socket.local_addr().ok();
-            match upgrade(incoming, &settings).await {
+            match upgrade(incoming, &settings, permit).await {
                 Ok((client, tls)) => {
-                    let protocol = protocol.with_authorization(client.authorization());
-                    let streams = client.into_bytes(permit);
-                    let pipe = Pipe { input: streams.input, output: streams.output, local, tls };
-                    self.acceptor.accept(&protocol, Transport::Pipe(Box::new(pipe)), peer);
+                    let protocol = protocol.with_authorization(client.authorization.as_ref().map(|it| it.as_bytes()));
+                    self.acceptor.accept(&protocol, Transport::WebSocket(Box::new(client.stream), tls), peer);
                 }
                 Err(error) => tracing::info!(%peer, "WebSocket handshake failed: {error:#}"),
             }
@@ -207,15 +204,16 @@ async fn read_proxy_header(incoming: &mut Incoming, limit: Duration) -> Option<S
 async fn upgrade(
     Incoming { socket, tls, .. }: Incoming,
     settings: &websocket::Settings,
+    permit: OwnedSemaphorePermit,
 ) -> anyhow::Result<(websocket::Client, Option<TlsSession>)> {
     // The socket was accepted on another runtime.
     let socket = TcpStream::from_std(socket.into_std()?)?;
     Ok(match tls {
-        None => (websocket::accept(socket, settings).await?, None),
+        None => (websocket::accept(socket, settings, permit).await?, None),
         Some(config) => {
             let handshake = timeout(settings.handshake_timeout, tls::accept(socket, config)).await;
             let (socket, session) = handshake.context("TLS handshake timed out")??;
-            (websocket::accept(socket, settings).await?, Some(session))
+            (websocket::accept(socket, settings, permit).await?, Some(session))
         }
     })
 }

@@ -11,7 +11,7 @@ pub const FRAME_END: &[u8] = b"\0\n";
 const CONTENT_LENGTH: &str = "content-length:";
 /// The start of an [announcement](announce_frame). No frame starts with it.
 const ANNOUNCEMENT: &str = "#";
-/// A frame with a body up to this size is not announced, because the WebSocket relay buffers as much anyway.
+/// A frame with a body up to this size is not announced, so that it is sent as a single WebSocket frame.
 const MAX_UNANNOUNCED_BYTES: usize = 64 * 1024;
 
 /// Writes one frame.
@@ -76,9 +76,9 @@ impl<'a> FrameWriter<'a> {
     }
 }
 
-/// Inserts a line for the WebSocket relay before a large frame, whose command and headers are `out[start..]`.
+/// Inserts a line for the WebSocket encoder before a large frame, whose command and headers are `out[start..]`.
 ///
-/// The line has the frame's length and whether it is valid UTF-8, so that the relay can forward the frame without buffering all of it.
+/// The line has the frame's length and whether it is valid UTF-8, so that the encoder can forward the frame without buffering all of it.
 pub fn announce_frame(out: &mut BytesMut, start: usize, body: &[u8]) {
     if body.len() > MAX_UNANNOUNCED_BYTES {
         let head_bytes = out.len() - start;

@@ -179,6 +179,9 @@ impl Connection {
             }
             let call = self.frames();
             self.client.flush();
+            if !self.wants_input() {
+                self.input.shrink();
+            }
             progress |= self.deliver(context);
             match self.write(context) {
                 Ok(written) => progress |= written,

@@ -1,30 +1,28 @@
 //! Adapts a client's WebSocket messages (RFC 6455) to a byte stream.
 //!
-//! [`accept`] performs the HTTP upgrade. [`Client::into_bytes`] then relays data in both directions. Both directions
-//! have bounded buffers, so a slow reader applies backpressure.
+//! [`accept`] performs the HTTP upgrade and returns a [`WebSocket`]. That has no buffer while it is idle or not read, so it cannot keep
+//! the memory alarm set.
 //!
 //! This crate does not know the protocol on top. [`Settings`] has its path, subprotocols and framing.
 
-mod failed_writes;
-mod fragment;
-mod relay;
+mod decode;
+mod encode;
 mod request;
+mod stream;
 
 use std::time::Duration;
 
 use bytes::BytesMut;
 use hyper::header::{AUTHORIZATION, HeaderValue, STRICT_TRANSPORT_SECURITY};
 use hyper::server::conn::http1;
-use hyper::upgrade::Upgraded;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::io::{AsyncRead, AsyncWrite, DuplexStream};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
-use tokio_tungstenite::WebSocketStream;
-use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
+use tokio_rustls::server::TlsStream;
 
-use crate::failed_writes::DiscardAfterFailure;
-use crate::fragment::FragmentedInput;
+pub use crate::stream::WebSocket;
 
 /// Largest head of a request, in bytes: browsers send their cookies, too.
 const MAX_HEAD_BYTES: usize = 64 * 1024;
@@ -48,7 +46,7 @@ pub struct Settings {
     pub max_message_bytes: usize,
     /// The time limit of the HTTP upgrade.
     pub handshake_timeout: Duration,
-    /// The time after which a client that sends no message is disconnected.
+    /// The time after which a client that sends nothing is disconnected.
     pub idle_timeout: Option<Duration>,
 }
 
@@ -94,40 +92,38 @@ pub enum Error {
     Http(#[from] hyper::Error),
 }
 
-/// An upgraded connection.
-#[derive(Debug)]
-pub struct Client {
-    stream: WebSocketStream<FragmentedInput<DiscardAfterFailure<TokioIo<Upgraded>>>>,
-    framing: Framing,
-    idle_timeout: Option<Duration>,
-    authorization: Option<HeaderValue>,
+/// A TCP socket, with or without TLS.
+pub trait Socket: AsyncRead + AsyncWrite + Unpin + Send + 'static {
+    /// The TCP socket itself.
+    fn tcp(&self) -> Option<&TcpStream>;
 }
 
-/// The bytes of a WebSocket. Each direction has its own stream, so that the input outlasts a failure of the output.
-#[derive(Debug)]
-pub struct Streams {
-    /// The bytes from the client.
-    pub input: DuplexStream,
-    /// The bytes to the client. Writes fail once the client has disconnected.
-    pub output: DuplexStream,
-}
-
-impl Streams {
-    /// The ends of the server and of the relay.
-    fn pair() -> (Self, Self) {
-        let [input, output] = [(); 2].map(|()| tokio::io::duplex(relay::BUFFER_BYTES));
-        (Self { input: input.0, output: output.0 }, Self { input: input.1, output: output.1 })
+impl Socket for TcpStream {
+    fn tcp(&self) -> Option<&TcpStream> {
+        Some(self)
     }
 }
 
-/// Performs the HTTP upgrade.
+impl Socket for TlsStream<TcpStream> {
+    fn tcp(&self) -> Option<&TcpStream> {
+        Some(self.get_ref().0)
+    }
+}
+
+/// The result of an upgrade.
+#[derive(Debug)]
+pub struct Client {
+    /// The connection.
+    pub stream: WebSocket,
+    /// The `Authorization` header of the upgrade request.
+    pub authorization: Option<HeaderValue>,
+}
+
+/// Performs the HTTP upgrade. `guard` is dropped when the socket is closed.
 ///
 /// # Errors
 /// The upgrade failed. An HTTP client has received the reason.
-pub async fn accept<T>(socket: T, settings: &Settings) -> Result<Client, Error>
-where
-    T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
+pub async fn accept<T: Socket>(socket: T, settings: &Settings, guard: impl Send + 'static) -> Result<Client, Error> {
     // One connection becomes one WebSocket.
     let (upgrading, mut upgrade) = mpsc::channel(1);
     let service = hyper::service::service_fn(|mut request| {
@@ -147,31 +143,7 @@ where
     let connection = builder.serve_connection(TokioIo::new(socket), service).with_upgrades();
     timeout(settings.handshake_timeout, connection).await.map_err(|_| Error::Late)??;
     let (upgrade, authorization) = upgrade.try_recv().map_err(|_| Error::NotAsked)?;
-    let limit = Some(settings.max_message_bytes);
-    let config =
-        WebSocketConfig::default().read_buffer_size(fragment::READ_BYTES).max_message_size(limit).max_frame_size(limit);
-    let socket = DiscardAfterFailure::new(TokioIo::new(upgrade.await?));
-    let socket = FragmentedInput::new(socket, settings.max_message_bytes);
-    let stream = WebSocketStream::from_raw_socket(socket, Role::Server, Some(config)).await;
-    Ok(Client { stream, framing: settings.framing, idle_timeout: settings.idle_timeout, authorization })
-}
-
-impl Client {
-    /// The `Authorization` header of the upgrade request.
-    #[must_use]
-    pub fn authorization(&self) -> Option<&[u8]> {
-        self.authorization.as_ref().map(HeaderValue::as_bytes)
-    }
-
-    /// Spawns the relay on the current runtime, and returns the byte streams. Dropping them closes the WebSocket.
-    /// `guard` is dropped when the relay ends.
-    #[must_use]
-    pub fn into_bytes(self, guard: impl Send + 'static) -> Streams {
-        let (ours, theirs) = Streams::pair();
-        tokio::spawn(async move {
-            relay::run(self.stream, theirs, self.framing, self.idle_timeout).await;
-            drop(guard);
-        });
-        ours
-    }
+    let parts = upgrade.await?.downcast::<TokioIo<T>>().expect("hyper returns the socket that it has served");
+    let stream = WebSocket::new(Box::new(parts.io.into_inner()), &parts.read_buf, settings, Box::new(guard));
+    Ok(Client { stream, authorization })
 }

@@ -85,7 +85,7 @@ fn a_websocket_client_releases_its_deliveries() {
 }
 
 #[test]
-fn the_input_of_a_websocket_client_is_handled_beyond_the_buffer_of_its_relay() {
+fn the_input_of_a_websocket_client_is_handled_beyond_one_read() {
     let node = stomp::start("");
     fill(&node, "jobs", true, (1, 10));
     let socket = WebSocket::open(Http::told(&node, "STOMP over WebSocket").address, "/ws", "").expect("upgraded");

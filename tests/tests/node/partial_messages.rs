@@ -85,6 +85,26 @@ fn stomp() {
 }
 
 #[test]
+fn a_paused_upload_moves_to_disk_and_arrives_intact() {
+    let (node, body) = (mqtt::start(""), "0123456".repeat(300_000));
+    let mut subscriber = Connect::clean("subscriber").to(&node).subscribed("t", 1);
+    let (mut client, packet) = (Connect::clean("c").to(&node), Publish::new("t", &body, 1).bytes(5));
+    let mut parts = packet.chunks(body.len() / 3);
+    client.send(parts.next().expect("the first part"));
+    eventually("the node has read the start", || {
+        let received = node.ctl_ok(&["-s", "list_connections", "recv_oct"]);
+        received.lines().any(|line| line.parse().is_ok_and(|bytes: u64| bytes > 10_000))
+    });
+    raise_alarm(&node);
+    eventually("the first part is on disk", || node.spilled_bytes() > body.len() as u64 / 4);
+    client.send(parts.next().expect("the second part"));
+    eventually("the second part is on disk", || node.spilled_bytes() > body.len() as u64 / 2);
+    parts.for_each(|part| _ = client.send(part));
+    client.expect(kind::PUBACK);
+    assert!(subscriber.texts(1) == [format!("t {body}")]);
+}
+
+#[test]
 fn blocked_stomp_clients_keep_no_large_read_buffers() {
     const CLIENTS: u32 = 40;
     let node = stomp::start("");

@@ -181,6 +181,48 @@ fn idle_websocket_clients_do_not_keep_the_buffers_of_large_messages() {
 }
 
 #[test]
+fn idle_and_blocked_websocket_clients_keep_no_buffers() {
+    const CLIENTS: u64 = 200;
+    const MAX_BYTES_PER_CLIENT: u64 = 80_000;
+    let (node, body) = (stomp::start(NO_CACHE), "x".repeat(100_000));
+    let address = Http::told(&node, "STOMP over WebSocket").address;
+    let publish = |_| {
+        let mut client = Stomp::over(WebSocket::open(address, "/ws", "").expect("an upgrade")).logged_in("");
+        client.publish("/topic/t", &body);
+        client
+    };
+    let _first = publish(0);
+    let limit = node.resident_bytes() + CLIENTS * MAX_BYTES_PER_CLIENT;
+    let mut clients = Vec::from_iter((0..CLIENTS).map(publish));
+    // Near its watermark, the node returns freed pages to the system.
+    node.set_watermark(1);
+    clients.iter_mut().for_each(|client| _ = client.send("SEND", "destination:/topic/t", &body));
+    let blocked = || node.ctl_ok(&["-s", "list_connections", "state"]).matches("blocked").count();
+    eventually("the buffers are freed", || blocked() == clients.len() && node.resident_bytes() < limit);
+}
+
+#[test]
+fn stalled_subscribers_share_one_copy_of_a_message_on_disk() {
+    const SUBSCRIBERS: usize = 8;
+    let (node, body) = (stomp::start(NO_CACHE), "0123456".repeat(LARGE_BYTES / 7));
+    let mut subscribers = Vec::from_iter((0..SUBSCRIBERS).map(|_| Stomp::open(&node)));
+    subscribers.iter_mut().for_each(|subscriber| _ = subscriber.call("SUBSCRIBE", "id:s\ndestination:/topic/t"));
+    Wire::open(&node).publish("amq.topic", "t", &body).call(queue_declare("barrier"));
+    eventually("the deliveries have begun", || {
+        let sent = node.ctl_ok(&["-s", "list_connections", "send_oct"]);
+        sent.lines().filter(|line| line.parse().is_ok_and(|bytes: u64| bytes > 10_000)).count() == SUBSCRIBERS
+    });
+    node.ctl_ok(&SET_ALARM);
+    await_spooling(&node);
+    // The queues can have spilled one more copy, and two threads can write the same block.
+    assert!(node.spilled_bytes() < 4 * LARGE_BYTES as u64, "{} bytes", node.spilled_bytes());
+    for mut subscriber in subscribers {
+        assert!(subscriber.message().text() == body);
+    }
+    eventually("the files are deleted", || node.spilled_bytes() == 0);
+}
+
+#[test]
 fn corrupt_output_is_not_sent_and_its_message_is_requeued() {
     const GARBAGE: u8 = 0xff;
     let (node, _) = alarmed_node_with_job();
@@ -212,7 +254,8 @@ fn a_blocked_amqp10_shovel_keeps_its_messages_on_disk() {
     for (end, queue) in [("src", "jobs"), ("dest", "moved")] {
         let (node, body) = alarmed_node_with_job();
         let mut consumer = Wire::open(&node);
-        consumer.call(queue_declare("moved"));
+        // A non-durable queue would spill the unacknowledged message.
+        consumer.call(queue_declare("moved").with(|m| m.durable = true));
         let mut definition =
             json!({"src-uri": "amqp://", "src-queue": "jobs", "dest-uri": "amqp://", "dest-queue": "moved"});
         definition.as_object_mut().expect("an object").remove(&format!("{end}-queue"));
@@ -249,6 +292,35 @@ fn blocked_shovels_between_amqp10_endpoints_keep_no_message_in_memory() {
     eventually("the messages are only on disk", || {
         node.spilled_bytes() > TOTAL_BYTES * 9 / 10 && node.resident_bytes() < limit
     });
+}
+
+#[test]
+fn blocked_amqp10_shovels_keep_only_small_buffers() {
+    const SHOVELS: u64 = 24;
+    const MESSAGES: u64 = 25;
+    const MAX_BYTES_PER_SHOVEL: u64 = 700_000;
+    let node = Node::start_with(NO_CACHE);
+    let uri = format!("amqp://guest:guest@{}", node.addr());
+    (0..SHOVELS).for_each(|number| fill(&node, &format!("jobs-{number}"), true, (MESSAGES, 100_000)));
+    let mut observer = Wire::open(&node);
+    observer.call(queue_declare("moved"));
+    node.ctl_ok(&SET_ALARM);
+    let limit = node.resident_bytes() + SHOVELS * MAX_BYTES_PER_SHOVEL;
+    // Near its watermark, the node returns freed pages to the system.
+    node.set_watermark(limit);
+    for number in 0..SHOVELS {
+        let definition = json!({
+            "src-protocol": "amqp10", "src-uri": uri, "src-address": format!("/queues/jobs-{number}"),
+            "dest-protocol": "amqp10", "dest-uri": uri, "dest-address": "/queues/moved",
+        });
+        node.ctl_ok(&["set_parameter", "shovel", &format!("s{number}"), &definition.to_string()]);
+    }
+    eventually("the buffers are on disk", || {
+        node.spilled_bytes() > SHOVELS * MESSAGES * 100_000 / 2 && node.resident_bytes() < limit
+    });
+    node.set_watermark(4 << 30);
+    node.ctl_ok(&CLEAR_ALARM);
+    observer.has_ready("moved", (SHOVELS * MESSAGES) as u32);
 }
 
 #[test]

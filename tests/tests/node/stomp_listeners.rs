@@ -1,5 +1,6 @@
 //! How STOMP clients connect: plugins, authentication, permissions, WebSocket, the PROXY protocol and listings.
 
+use std::io::Write as _;
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
@@ -145,6 +146,37 @@ fn websocket_clients_share_destinations_and_listings_with_tcp_clients() {
         assert!(client.error("connection_forced").text().contains("maintenance"));
         client.is_closed();
     }
+}
+
+/// Logs in over WebSocket, and sends the frames that `wrap` makes of a STOMP `SEND` in one write.
+fn send_raw_frames(node: &Node, wrap: impl FnOnce(&[u8]) -> Vec<u8>) -> Stomp {
+    let mut web = WebSocket::open(Http::told(node, "STOMP over WebSocket").address, "/ws", "").expect("an upgrade");
+    let mut socket = web.socket().try_clone().expect("a second handle");
+    let client = Stomp::over(web).logged_in("");
+    socket.write_all(&wrap(&stomp::encode("SEND", "destination:/topic/t", "valid"))).expect("sent");
+    client
+}
+
+/// Each byte of a slow upload therefore counts as a heartbeat.
+#[test]
+fn the_start_of_a_websocket_frame_is_handled_before_its_end_arrives() {
+    let node = stomp::start("");
+    let mut subscriber = Stomp::open(&node);
+    subscriber.call("SUBSCRIBE", "id:s\ndestination:/topic/t");
+    let _client = send_raw_frames(&node, |send| [&[0x82, 0x80 | 125, 0, 0, 0, 0], send].concat());
+    assert_eq!(subscriber.message().text(), "valid");
+}
+
+#[test]
+fn a_reserved_websocket_opcode_does_not_discard_the_frames_before_it() {
+    let node = stomp::start("");
+    let mut subscriber = Stomp::open(&node);
+    subscriber.call("SUBSCRIBE", "id:s\ndestination:/topic/t");
+    let reserved = [0x83, 0x80, 0, 0, 0, 0];
+    let mut client =
+        send_raw_frames(&node, |send| [&[0x82, 0x80 | send.len() as u8, 0, 0, 0, 0], send, &reserved].concat());
+    assert_eq!(subscriber.message().text(), "valid");
+    client.is_closed();
 }
 
 #[test]
