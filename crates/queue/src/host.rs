@@ -217,3 +217,40 @@ impl<A: Admission> Context<'_, A> {
         messages.ok_or(Pause::Unreadable)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A host whose reads take no time.
+    struct FastDisk;
+
+    impl Admission for FastDisk {
+        fn admit(&mut self, _: ConsumerId, _: usize) -> bool {
+            true
+        }
+
+        fn read_chunk(&mut self, _: QueueId, _: &Chunk) -> Option<Vec<Option<LoadedMessage>>> {
+            Some(Vec::new())
+        }
+    }
+
+    #[test]
+    fn large_reads_for_consumers_stop_before_the_slice_is_over() {
+        for (bytes, expected_reads) in [(1 << 20, 10), (2 << 20, 2), (8 << 20, 1)] {
+            let mut cx = Context {
+                host: &mut FastDisk,
+                releases: &mut Vec::new(),
+                slice: &mut Slice::default(),
+                budgets: &Budgets::default(),
+                letter_bytes: &mut 0,
+                allowance: 0,
+                now: 0,
+                is_unreadable: &mut false,
+            };
+            let chunk = Chunk { count: 1, bytes, ..Chunk::default() };
+            let reads = (0..10).take_while(|_| cx.check_read_limit().is_ok() && cx.read(QueueId(1), &chunk).is_ok());
+            assert_eq!(reads.count(), expected_reads);
+        }
+    }
+}
