@@ -384,8 +384,8 @@ impl<P: Protocol> ConnectionTask<P> {
     /// Passes the unhandled input to the connection. Returns whether any was used. `Err`: the connection is over.
     #[inline]
     fn offer_input(&mut self) -> Result<bool, ()> {
-        if let Some(spooled) = self.spooled_input.take_if(|it| it.is_complete(self.input_bytes)) {
-            self.restore_input(spooled)?;
+        if let Some(mut spooled) = self.spooled_input.take_if(|it| it.is_complete(self.input_bytes)) {
+            self.restore_input(&mut spooled)?;
         }
         let offered_bytes = if self.spooled_input.is_some() { 0 } else { self.input_bytes };
         let used = self.connection.input(&self.input[..offered_bytes]);
@@ -413,7 +413,7 @@ impl<P: Protocol> ConnectionTask<P> {
     }
 
     #[cold]
-    fn restore_input(&mut self, mut spooled: Box<SpooledInput>) -> Result<(), ()> {
+    fn restore_input(&mut self, spooled: &mut SpooledInput) -> Result<(), ()> {
         match spooled.restore(self.connection.session.node(), &self.input[..self.input_bytes]) {
             Ok(Some(whole)) => (self.input_bytes, self.input) = (whole.len(), whole),
             Ok(None) => {}
