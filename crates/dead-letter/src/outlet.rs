@@ -8,9 +8,7 @@ use metadata::Vhost;
 use metadata::mqtt::QUEUE_PREFIX;
 use queue::QueueId;
 use shards::{REASON_UNKNOWN, Record, Route, Shards, Staging};
-use topology::{
-    Claim, Duplicate, ExchangeKind, Kept, MessageHeaders, QueueRecord, RejectionCheck, Remembered, RouteSet,
-};
+use topology::{Claim, ExchangeKind, MessageHeaders, QueueRecord, Remembered, RouteSet};
 
 use crate::delayed_message::{self, HeldBack};
 
@@ -69,7 +67,7 @@ pub struct Outlet {
     pub staging: Staging,
     routes: RouteSet,
     /// Of the message that was sent last: by which deduplicating exchanges on its way know it.
-    pub keys: Vec<Kept>,
+    pub keys: Vec<Claim>,
     /// The queues of the last message and their names, if each queue reports its rejection separately.
     targets: Option<Vec<(QueueId, u64)>>,
     /// The delayed exchanges have accepted the next message in an earlier attempt.
@@ -119,13 +117,13 @@ impl Outlet {
             topology.version()
         };
         let claims = self.routes.take_claims();
-        if self.routes.duplicate() == Some(Duplicate::OfRejectable) || !self.routes.holders().is_empty() {
+        if !self.routes.take_originals().is_empty() {
             return Reached::Postponed;
         }
         let found = self.routes.as_slice();
         let delayed = delayed_message::held_back(&self.shards, &self.routes, envelope, properties, body);
         if found.is_empty() && delayed.is_empty() {
-            return if self.routes.duplicate().is_some() { Reached::Dropped } else { Reached::NoQueue };
+            return if self.routes.is_duplicate() { Reached::Dropped } else { Reached::NoQueue };
         }
         let delayed = if self.skips_delayed { Vec::new() } else { delayed };
         let targets: Vec<Arc<QueueRecord>> = found.iter().filter(|target| !barred(target)).cloned().collect();
@@ -143,8 +141,7 @@ impl Outlet {
         }
         self.step_entries += targets.len().saturating_sub(1);
         let histories = Route::found(&self.routes, version, self.shards.table());
-        self.keys = claims.into_iter().map(Claim::keep).collect();
-        self.keys.iter().for_each(|key| key.set_in_flight(None, true, RejectionCheck::always()));
+        self.keys = claims;
         if let Some(named) = self.targets.as_mut().filter(|_| !delayed.is_empty()) {
             named.push((DELAYED_EXCHANGES, name));
         }
@@ -212,14 +209,11 @@ impl Outlet {
         self.staging.enqueue_shared(route, &message, envelope_bytes, properties_bytes, name);
     }
 
-    /// As with what clients publish: a message that was refused may come again, and of one that arrived all nodes are to know.
-    pub fn look_after_keys(&self, keys: Vec<Kept>, vhost: Option<&Vhost>, is_refused: bool) {
-        if is_refused {
-            return keys.into_iter().for_each(Kept::forget);
-        }
-        if let Some(vhost) = vhost {
+    /// Shares the deduplication keys of a stored message with the other nodes. Forgets those of a rejected message.
+    pub fn look_after_keys(&self, keys: Vec<Claim>, vhost: Option<&Vhost>, is_refused: bool) {
+        if let Some(vhost) = vhost.filter(|_| !is_refused) {
             keys.into_iter()
-                .map(Kept::arrived)
+                .map(Claim::stored)
                 .for_each(|it| self.shards.peers().send_exchange_state(vhost.name(), || it));
         }
     }

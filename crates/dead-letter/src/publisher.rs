@@ -22,7 +22,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use shards::{
     LeaseCheck, PendingDeadLetter, REASON_UNKNOWN, Route, Shards, Turns, sender_selected, split_envelope, without_bcc,
 };
-use topology::{ConnectionId, DeadLetterStrategy, Kept, QueueKind, QueueRecord};
+use topology::{Claim, ConnectionId, DeadLetterStrategy, QueueKind, QueueRecord};
 
 use crate::counts::DeadLetterCounts;
 use crate::death;
@@ -56,7 +56,7 @@ struct Sent {
     /// Its queue knows: it went on to another one of the same shard.
     is_moved: bool,
     /// By which deduplicating exchanges on its way know it.
-    keys: Vec<Kept>,
+    keys: Vec<Claim>,
     /// Its target queues, each with the name under which it reports a rejection. Empty if it cannot be retried.
     targets: Vec<(QueueId, u64)>,
 }

@@ -30,6 +30,8 @@ pub enum Event {
     BatchDone { shard: ShardSlot, number: u64 },
     /// A full queue rejected a publish of a batch. This precedes `BatchDone`.
     Rejected { shard: ShardSlot, number: u64, publish: u64 },
+    /// The original of a duplicate that the connection has published in this turn is stored, or rejected.
+    OriginalSettled { turn: u64, publish: u64, is_stored: bool },
     /// The reply to an op.
     Reply { token: Token, reply: Reply },
     /// A metadata change was applied or refused.
@@ -122,8 +124,6 @@ pub struct ConnectionHandle {
     pub is_refused: AtomicBool,
     /// The client is gone. Its exclusive queues are deleted, and its unanswered requests are not sent to another leader.
     pub is_released: AtomicBool,
-    /// The publishes that shards have rejected. A shard counts one before it completes any later batch.
-    pub rejections: AtomicU32,
     /// Its task, for [`serve_now`](Self::serve_now).
     pub task: OnceLock<Weak<dyn ServeNow>>,
 }
@@ -148,7 +148,6 @@ impl ConnectionHandle {
             sent: Default::default(),
             is_refused: AtomicBool::new(false),
             is_released: AtomicBool::new(false),
-            rejections: AtomicU32::new(0),
             task: OnceLock::new(),
         })
     }

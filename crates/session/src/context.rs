@@ -11,7 +11,7 @@ use inboxes::{ConnectionHandle, Freshness, MetadataInput, ReplyTo, ShardSlot};
 use metadata::{Change, Tally, Vhost};
 use node::Node;
 use queue::{ConsumerId, Intervals, Op, Outcome, QueueId, Token};
-use shards::{AWAITS_BLOCKED_MESSAGES, Staging, Turns};
+use shards::{Staging, Turns};
 use topology::QueueRecord;
 
 use crate::channels::{AfterTurn, Channels, Pending};
@@ -228,16 +228,7 @@ impl Context {
     /// Makes this turn end only when these shards have committed what the node sent them earlier. That excludes the messages of other
     /// connections that wait for room in a full log.
     pub(crate) fn await_commits(&mut self, shards: impl IntoIterator<Item = ShardSlot>) {
-        self.stage_barriers(shards, 0);
-    }
-
-    /// Like [`Self::await_commits`], and includes the messages that wait for room in a full log.
-    pub(crate) fn await_all_messages(&mut self, shards: impl IntoIterator<Item = ShardSlot>) {
-        self.stage_barriers(shards, AWAITS_BLOCKED_MESSAGES);
-    }
-
-    fn stage_barriers(&mut self, shards: impl IntoIterator<Item = ShardSlot>, local: u32) {
-        let consumer = self.consumer_id(local);
+        let consumer = self.consumer_id(0);
         for shard in shards {
             // This op settles nothing. Only its position in the log matters.
             let sequences = Intervals::default();

@@ -553,17 +553,16 @@ impl Session {
     pub fn end(&mut self) {
         self.release_all();
         self.flush();
-        self.publishing.abandon_keys(&self.cx);
         self.publishing.show_sizes(&self.cx);
         self.cx.node.counters().protocols.close(&self.cx.handle);
-        let Context { node, handle, vhost, counters, staging, .. } = &mut self.cx;
+        let Context { node, handle, vhost, counters, .. } = &mut self.cx;
         if let Some(vhost) = vhost {
             admission::closed(node, handle);
             let bytes = [&handle.received, &handle.sent].map(|[bytes, _]| bytes.swap(0, Ordering::Relaxed));
             vhost.keep_traffic(bytes, &std::mem::take(counters));
             handle.tally.show(counters);
         }
-        staging.unregister(node.shards());
+        self.publishing.unregister(&mut self.cx);
         self.cx.node.connections().unregister(self.cx.handle.id);
     }
 

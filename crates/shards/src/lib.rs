@@ -48,7 +48,6 @@ pub use context::{PendingDeadLetter, ShardContext, ShardSettings};
 pub use integrity::scrubber::{ScrubReport, scrub};
 pub use integrity::start_integrity_tasks;
 pub use keeper::LogKeeper;
-pub use leader::serve::AWAITS_BLOCKED_MESSAGES;
 pub use lease_check::LeaseCheck;
 pub use publish_name::{PUBLISH_NUMBER_BITS, REASON_UNKNOWN};
 pub use routing_keys::{sender_selected, split_envelope, without_bcc};

@@ -3,14 +3,7 @@
 //! An exchange keeps its keys in a bounded cache, which the nodes of a cluster share (`exchange_state.rs`). A deduplicating queue
 //! (`x-message-deduplication`) knows a key while it has the message, also after a restart.
 //!
-//! The confirm of a dropped duplicate stands for the first message with its key. That message passes these stages:
-//!
-//! | Stage | State of the key | Result for a duplicate |
-//! |---|---|---|
-//! | Not sent to a shard yet | It has a [`Holder`] | It waits for a turn, and is nacked for a transaction. |
-//! | In flight to a queue that can reject it | Unconfirmed | It is nacked. |
-//! | In flight otherwise | It has a [`RejectionCheck`] | It is nacked if a new policy or a full disk may have rejected the first. |
-//! | Stored | None of these | It is confirmed. |
+//! The confirm of a dropped duplicate stands for the first message with its key, so it waits for the result of that [`Original`].
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -21,6 +14,7 @@ use queue::Message;
 
 use super::exchange_state::{ExchangeState, MAX_TOLD_BYTES};
 use super::headers::{HeaderSource, HeaderValue, MessageHeaders};
+use super::original::Original;
 use super::{Clock, field_value};
 
 /// The header that says by what a message is known.
@@ -80,62 +74,23 @@ struct Keys {
     next: u64,
 }
 
-/// Tells whether a message in flight may have been rejected. The answer is final when the node's earlier publishes are committed.
-#[derive(Clone)]
-pub struct RejectionCheck(pub Arc<dyn Fn() -> bool + Send + Sync>);
-
-impl RejectionCheck {
-    /// For a message whose result cannot be awaited.
-    #[must_use]
-    pub fn always() -> Self {
-        Self(Arc::new(|| true))
-    }
-}
-
-impl std::fmt::Debug for RejectionCheck {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("RejectionCheck")
-    }
-}
-
-/// What has a message that no shard has received yet.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Holder {
-    /// A publisher that is routing it.
-    Router,
-    /// The current turn of this connection.
-    Turn(u64),
-    /// The open transaction of this connection and channel.
-    Transaction(u64, u16),
-}
-
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 struct SeenKey {
     /// Until when the key counts, in milliseconds since 1970.
     until_ms: u64,
     number: u64,
-    is_unconfirmed: bool,
-    holder: Option<Holder>,
-    /// Set while the result of the key's message is unknown.
-    in_flight: Option<RejectionCheck>,
-    /// The publisher has gone, so `in_flight` stays. The key counts until that reports a rejection.
-    is_abandoned: bool,
-}
-
-impl SeenKey {
-    fn may_be_rejected(&self) -> bool {
-        self.in_flight.as_ref().is_some_and(|check| check.0())
-    }
+    /// Set until the key's message is stored.
+    original: Option<Original>,
 }
 
 impl Keys {
     /// What is known of a key that counts.
     fn find(&self, key: &[u8], now: u64) -> Option<&SeenKey> {
-        self.live.get(key).filter(|seen| seen.until_ms > now && !(seen.is_abandoned && seen.may_be_rejected()))
+        self.live.get(key).filter(|seen| seen.until_ms > now)
     }
 
     /// Remembers a key that does not count, and forgets others if there are more than `size`.
-    fn add(&mut self, key: &Key, until_ms: u64, holder: Option<Holder>, now: u64, size: usize) {
+    fn add(&mut self, key: &Key, until_ms: u64, original: Option<Original>, now: u64, size: usize) {
         self.remove(key);
         let bytes = key.len() + KEY_OVERHEAD;
         self.shrink(now, |keys| keys.live.len() >= size || keys.bytes + bytes > MAX_BYTES);
@@ -146,8 +101,7 @@ impl Keys {
         let number = self.next;
         self.next += 1;
         self.bytes += bytes;
-        let seen = SeenKey { until_ms, number, is_unconfirmed: false, holder, in_flight: None, is_abandoned: false };
-        self.live.insert(Arc::clone(key), seen);
+        self.live.insert(Arc::clone(key), SeenKey { until_ms, number, original });
         self.order.push_back((Arc::clone(key), number));
     }
 
@@ -172,77 +126,54 @@ impl Keys {
     }
 }
 
-/// A key that a message has brought. Dropped without [`Claim::keep`] it is forgotten: a message that came to nothing can come again.
+/// The key of a message that is not stored yet. If it is dropped without [`Claim::stored`], the exchange forgets the key and the
+/// duplicates of the message are rejected.
 #[derive(Debug)]
-pub struct Claim(Option<Kept>);
-
-/// A key that an exchange remembers.
-#[derive(Debug)]
-pub struct Kept {
+pub struct Claim {
     seen: Arc<Seen>,
     key: Key,
     /// The key can expire and return with another message, which then has a higher number.
     number: u64,
+    original: Original,
 }
 
 impl Claim {
-    /// An open transaction holds the message.
-    pub fn hold(&self, connection: u64, channel: u16) {
-        self.0.iter().for_each(|kept| kept.set_holder(Some(Holder::Transaction(connection, channel))));
+    /// The open transaction of this connection and channel holds the message. Its duplicates are rejected until [`Self::commit`].
+    pub fn hold(&self, channel: (u64, u16)) {
+        self.original.set_uncommitted(channel);
     }
 
-    /// The message is on its way to a queue.
-    pub fn keep(mut self) -> Kept {
-        self.0.take().expect("a claim is kept once")
+    /// The transaction sends the message to its queues.
+    pub fn commit(&self) {
+        self.original.set_committed();
+    }
+
+    /// All queues have accepted the message. Returns the state for the other nodes.
+    pub fn stored(self) -> ExchangeState {
+        let until_ms =
+            self.seen.keys.lock().live.get_mut(&self.key).filter(|it| it.number == self.number).map(|seen| {
+                seen.original = None;
+                seen.until_ms
+            });
+        self.original.set_result(true);
+        let key =
+            until_ms.filter(|_| self.key.len() <= MAX_TOLD_BYTES).map(|until_ms| (Arc::clone(&self.key), until_ms));
+        ExchangeState { keys: key.into_iter().collect(), ..ExchangeState::of(&self.seen.exchange) }
     }
 }
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        if let Some(kept) = self.0.take() {
-            kept.forget();
+        if self.original.is_stored() {
+            return;
         }
-    }
-}
-
-impl Kept {
-    /// The message is in flight. `is_unconfirmed`: a queue may reject it because of its current settings.
-    pub fn set_in_flight(&self, holder: Option<Holder>, is_unconfirmed: bool, check: RejectionCheck) {
-        self.update(|seen| (seen.holder, seen.is_unconfirmed, seen.in_flight) = (holder, is_unconfirmed, Some(check)));
-    }
-
-    /// Records what has the message. `None`: it was sent to its shards.
-    pub fn set_holder(&self, holder: Option<Holder>) {
-        self.update(|seen| seen.holder = holder);
-    }
-
-    fn update(&self, change: impl FnOnce(&mut SeenKey)) {
-        self.seen.keys.lock().live.get_mut(&self.key).filter(|seen| seen.number == self.number).map(change);
-    }
-
-    /// The publisher will never learn the result of the message. `later` reports the rejections from now on.
-    pub fn abandon(self, later: RejectionCheck) {
         let mut keys = self.seen.keys.lock();
-        let Some(seen) = keys.live.get_mut(&self.key).filter(|seen| seen.number == self.number) else { return };
-        if seen.holder.is_some() || seen.is_unconfirmed || seen.may_be_rejected() {
+        if keys.live.get(&self.key).is_some_and(|seen| seen.number == self.number) {
             keys.remove(&self.key);
-        } else {
-            (seen.in_flight, seen.is_abandoned) = (Some(later), true);
         }
-    }
-
-    /// The message is where it was to go. Returns what other nodes are to know.
-    pub fn arrived(self) -> ExchangeState {
-        self.update(|seen| (seen.holder, seen.is_unconfirmed, seen.in_flight) = (None, false, None));
-        let own = |seen: &&SeenKey| seen.number == self.number;
-        let until_ms = self.seen.keys.lock().live.get(&self.key).filter(own).map(|seen| seen.until_ms);
-        let keys = until_ms.filter(|_| self.key.len() <= MAX_TOLD_BYTES).map(|until_ms| (self.key, until_ms));
-        ExchangeState { keys: keys.into_iter().collect(), ..ExchangeState::of(&self.seen.exchange) }
-    }
-
-    /// No queue took the message after all.
-    pub fn forget(self) {
-        self.seen.keys.lock().remove(&self.key);
+        drop(keys);
+        // The key is removed first, so that the retry of a rejected duplicate passes.
+        self.original.set_result(false);
     }
 }
 
@@ -252,11 +183,8 @@ pub(super) enum Sight {
     /// It has no key.
     Unknown,
     New(Claim),
-    Duplicate {
-        is_unconfirmed: bool,
-        holder: Option<Holder>,
-        in_flight: Option<RejectionCheck>,
-    },
+    /// It is dropped. The original is set unless it is stored.
+    Duplicate(Option<Original>),
 }
 
 impl Seen {
@@ -280,8 +208,7 @@ impl Seen {
     pub(super) fn all(&self) -> Vec<(Key, u64)> {
         let (now, keys) = ((self.clock)(), self.keys.lock());
         let known = |(key, number): &(Key, u64)| {
-            let has_arrived = |seen: &SeenKey| seen.holder.is_none() && seen.in_flight.is_none();
-            let seen = keys.find(key, now).filter(|seen| seen.number == *number && has_arrived(seen))?;
+            let seen = keys.find(key, now).filter(|seen| seen.number == *number && seen.original.is_none())?;
             Some((Arc::clone(key), seen.until_ms))
         };
         keys.order.iter().filter_map(known).collect()
@@ -298,11 +225,11 @@ impl Seen {
         let key: Key = key.into();
         let mut keys = self.keys.lock();
         if let Some(seen) = keys.find(&key, now) {
-            let SeenKey { is_unconfirmed, holder, in_flight, .. } = seen.clone();
-            return Sight::Duplicate { is_unconfirmed, holder, in_flight };
+            return Sight::Duplicate(seen.original.clone());
         }
-        keys.add(&key, ttl_ms.map_or(u64::MAX, |ms| now.saturating_add(ms)), Some(Holder::Router), now, self.size);
-        Sight::New(Claim(Some(Kept { seen: Arc::clone(self), key, number: keys.next - 1 })))
+        let (until_ms, original) = (ttl_ms.map_or(u64::MAX, |ms| now.saturating_add(ms)), Original::new());
+        keys.add(&key, until_ms, Some(original.clone()), now, self.size);
+        Sight::New(Claim { seen: Arc::clone(self), key, number: keys.next - 1, original })
     }
 }
 
@@ -352,23 +279,39 @@ mod tests {
     /// Whether the message is new; then it arrives.
     fn arrives(seen: &Arc<Seen>, headers: &FieldTable) -> bool {
         match seen.look(headers) {
-            Sight::New(claim) => drop(claim.keep().arrived()),
+            Sight::New(claim) => drop(claim.stored()),
             Sight::Unknown => {}
-            Sight::Duplicate { .. } => return false,
+            Sight::Duplicate(_) => return false,
         }
         true
     }
 
     #[test]
-    fn an_abandoned_key_stays_unless_its_message_may_be_rejected() {
-        for flags in 0..8 {
-            let [is_unconfirmed, is_rejected, is_rejected_later] = [1, 2, 4].map(|bit| flags & bit != 0);
+    fn a_duplicate_gets_the_result_of_its_original() {
+        for is_stored in [true, false] {
             let (seen, message) = (seen(3), message(AMQPValue::LongInt(1)));
             let Sight::New(claim) = seen.look(&message) else { panic!("the key is new") };
-            let key = claim.keep();
-            key.set_in_flight(None, is_unconfirmed, RejectionCheck(Arc::new(move || is_rejected)));
-            key.abandon(RejectionCheck(Arc::new(move || is_rejected_later)));
-            assert_eq!(arrives(&seen, &message), flags != 0);
+            let Sight::Duplicate(Some(original)) = seen.look(&message) else { panic!("the key is in flight") };
+            let (sender, results) = std::sync::mpsc::channel();
+            let wait = || {
+                let sender = sender.clone();
+                original.on_result(move |is_stored| sender.send(is_stored).expect("the receiver exists"));
+            };
+            wait();
+            claim.hold((1, 1));
+            wait();
+            assert_eq!(Vec::from_iter(results.try_iter()), [false; 2], "no duplicate waits for a transaction");
+            claim.commit();
+            wait();
+            assert!(results.try_recv().is_err());
+            if is_stored {
+                drop(claim.stored())
+            } else {
+                drop(claim)
+            }
+            wait();
+            assert_eq!(Vec::from_iter(results.try_iter()), [is_stored; 2]);
+            assert_eq!(arrives(&seen, &message), !is_stored);
         }
     }
 
@@ -377,25 +320,20 @@ mod tests {
         let (here, there) = (seen(3), seen(3));
         let key = |number| message(AMQPValue::LongInt(number));
         let keep = |number| match here.look(&key(number)) {
-            Sight::New(claim) => claim.keep(),
+            Sight::New(claim) => claim,
             other => panic!("{other:?}"),
         };
         let (first, second) = (keep(1), keep(2));
-        second.set_in_flight(None, true, RejectionCheck(Arc::new(|| false)));
-        assert!(matches!(here.look(&key(2)), Sight::Duplicate { is_unconfirmed: true, .. }));
-        assert!(matches!(here.look(&key(1)), Sight::Duplicate { holder: Some(Holder::Router), .. }));
+        assert!(matches!(here.look(&key(2)), Sight::Duplicate(Some(_))));
         assert_eq!(here.all(), []);
-        assert_eq!(first.arrived().keys, here.all());
+        assert_eq!(first.stored().keys, here.all());
         let learn = |keys: &[(Key, u64)]| keys.iter().for_each(|(key, until_ms)| there.learn(key, *until_ms));
         learn(&here.all());
         assert!(!arrives(&there, &key(1)) && arrives(&there, &key(2)), "the second one was unconfirmed");
-        learn(&second.arrived().keys);
-        assert!(matches!(
-            here.look(&key(2)),
-            Sight::Duplicate { is_unconfirmed: false, holder: None, in_flight: None }
-        ));
+        learn(&second.stored().keys);
+        assert!(matches!(here.look(&key(2)), Sight::Duplicate(None)));
         assert_eq!(here.all().len(), 2);
-        (3..6).for_each(|number| learn(&keep(number).arrived().keys));
+        (3..6).for_each(|number| learn(&keep(number).stored().keys));
         assert_eq!(there.all(), here.all(), "each has as many as it may");
     }
 

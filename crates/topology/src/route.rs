@@ -9,23 +9,15 @@ use std::sync::Arc;
 use amqp::{Exception, ReplyCode};
 
 use super::delays::{Delay, delay_of};
-use super::duplicates::{Claim, Holder, RejectionCheck, Sight};
+use super::duplicates::{Claim, Sight};
 use super::exchange::{DEFAULT_EXCHANGE, ExchangeId};
 use super::headers::HeaderSource;
 use super::history::History;
+use super::original::Original;
 use super::queue_record::QueueRecord;
 use super::routing_table::Scratch;
 use super::unique_list::UniqueList;
 use super::{ExchangeKind, Topology, method};
-
-/// What is known of the earlier message because of which a deduplicating exchange dropped another.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Duplicate {
-    /// No queue rejects it, but it may not be on disk yet.
-    OfAccepted,
-    /// A queue may still reject it, or its transaction may be rolled back.
-    OfRejectable,
-}
 
 /// The queues that a message goes to, each once. Belongs to one caller and is used again and again, so that routing does
 /// not allocate.
@@ -49,11 +41,9 @@ pub(super) struct Found {
     /// Keys that it brought.
     claims: Vec<Claim>,
     /// An exchange dropped it as a duplicate.
-    duplicate: Option<Duplicate>,
-    /// The messages in flight that it duplicates.
-    originals: Vec<RejectionCheck>,
-    /// What has those of them that no shard has received yet.
-    holders: Vec<Holder>,
+    is_duplicate: bool,
+    /// The messages that it duplicates, unless they are stored.
+    originals: Vec<Original>,
 }
 
 impl Found {
@@ -63,11 +53,9 @@ impl Found {
         match sight {
             Sight::New(claim) => self.claims.push(claim),
             Sight::Unknown => {}
-            Sight::Duplicate { is_unconfirmed, holder, in_flight } => {
-                self.holders.extend(holder);
-                self.originals.extend(in_flight);
-                let duplicate = if is_unconfirmed { Duplicate::OfRejectable } else { Duplicate::OfAccepted };
-                self.duplicate = self.duplicate.max(Some(duplicate));
+            Sight::Duplicate(original) => {
+                self.is_duplicate = true;
+                self.originals.extend(original);
                 return false;
             }
         }
@@ -96,9 +84,8 @@ impl RouteSet {
         self.found.histories.clear();
         self.found.delays.clear();
         self.found.claims.clear();
-        self.found.duplicate = None;
+        self.found.is_duplicate = false;
         self.found.originals.clear();
-        self.found.holders.clear();
     }
 
     /// Whether another message with the same routing keys may go elsewhere: then the route is good for this one only.
@@ -108,7 +95,7 @@ impl RouteSet {
         self.found.varies
     }
 
-    /// The keys that the message brought to exchanges. One that is dropped without [`Claim::keep`] is forgotten.
+    /// The keys that the message brought to exchanges. One that is dropped without [`Claim::stored`] is forgotten.
     #[inline]
     pub fn take_claims(&mut self) -> Vec<Claim> {
         std::mem::take(&mut self.found.claims)
@@ -116,20 +103,14 @@ impl RouteSet {
 
     /// Whether an exchange dropped the message as a duplicate.
     #[inline]
-    pub fn duplicate(&self) -> Option<Duplicate> {
-        self.found.duplicate
+    pub fn is_duplicate(&self) -> bool {
+        self.found.is_duplicate
     }
 
     /// The messages in flight because of which an exchange dropped this one. Its confirm depends on their results.
     #[inline]
-    pub fn take_originals(&mut self) -> Vec<RejectionCheck> {
+    pub fn take_originals(&mut self) -> Vec<Original> {
         std::mem::take(&mut self.found.originals)
-    }
-
-    /// What has the messages that this one duplicates, if no shard has received them yet.
-    #[inline]
-    pub fn holders(&self) -> &[Holder] {
-        &self.found.holders
     }
 
     /// Where the message is to wait. What is beyond such an exchange is not among the queues.

@@ -104,8 +104,11 @@ fn reject_after_partition<T>(
 }
 
 fn publish_with_key(c: &mut Wire) {
-    let keyed = BasicProperties::default().with_headers(table([("x-deduplication-header", text("key"))]));
-    c.publish_with(methods::publish("once", ""), keyed, "order");
+    c.publish_with(methods::publish("once", ""), keyed(), "order");
+}
+
+fn keyed() -> BasicProperties {
+    BasicProperties::default().with_headers(table([("x-deduplication-header", text("key"))]))
 }
 
 #[test]
@@ -157,14 +160,16 @@ fn the_key_of_a_message_that_is_rejected_after_its_publisher_has_gone_is_forgott
 }
 
 #[test]
-fn a_duplicate_is_not_committed_while_a_non_durable_queue_can_reject_its_original() {
+fn a_duplicate_is_not_committed_if_a_non_durable_queue_rejects_its_original() {
     let Some(network) = Network::new(3) else { return };
     let cluster = Cluster::start_in(&network);
     let Roles { owner: home, near, .. } = Roles::of(&cluster);
     let [mut owner, mut first, mut duplicate] = [home, near, near].map(|number| Wire::open(cluster.node(number)));
     let arguments = table([("x-cache-size", AMQPValue::LongInt(9))]);
     owner.call(exchange_declare("once", "x-message-deduplication").with(|m| m.arguments = arguments));
-    owner.call(queue_declare("orders").with(|m| m.exclusive = true));
+    let full = table([("x-max-length", AMQPValue::LongInt(1)), ("x-overflow", text("reject-publish"))]);
+    owner.call(queue_declare("orders").with(|m| (m.exclusive, m.arguments) = (true, full)));
+    owner.publish("", "orders", "occupant").has_ready("orders", 1);
     owner.call(queue_bind("orders", "once", ""));
     duplicate.call(tx::Select::default());
 
@@ -176,4 +181,36 @@ fn a_duplicate_is_not_committed_while_a_non_durable_queue_can_reject_its_origina
     duplicate.send(tx::Commit {});
     network.heal();
     duplicate.fails_with(406, "PRECONDITION_FAILED - partial tx completion", (90, 20));
+}
+
+#[test]
+fn a_dead_lettered_duplicate_outlives_its_rejected_original() {
+    let Some(network) = Network::new(3) else { return };
+    let cluster = Cluster::start_in(&network);
+    let Roles { owner, far, near } = Roles::of(&cluster);
+    declare(cluster.node(owner), "orders");
+    let [mut first, mut other] = [(); 2].map(|()| publish(cluster.node(near), "orders"));
+    let arguments = table([("x-cache-size", AMQPValue::LongInt(9))]);
+    other.call(exchange_declare("once", "x-message-deduplication").with(|m| m.arguments = arguments));
+    other.call(queue_bind("orders", "once", ""));
+    let arguments = table([
+        ("x-queue-type", text("quorum")),
+        ("x-dead-letter-exchange", text("once")),
+        ("x-dead-letter-strategy", text("at-least-once")),
+        ("x-overflow", text("reject-publish")),
+        ("x-message-ttl", AMQPValue::LongInt(0)),
+    ]);
+    other.call(queue_declare("source").with(|m| (m.durable, m.arguments) = (true, arguments)));
+
+    network.cut(near, owner);
+    publish_with_key(&mut first);
+    first.call(qos(0));
+    other.publish_with(methods::publish("", "source"), keyed(), "dead letter").all_confirmed(2..=2);
+    other.publish("", "source", "routed after the first letter").all_confirmed(3..=3);
+    network.cut(near, far);
+    limit_to_one(cluster.node(far), "^orders$");
+    network.heal();
+    first.expect::<basic::Nack>();
+    cluster.node(far).ctl_ok(&["clear_policy", "short"]);
+    other.has_ready("orders", 4);
 }

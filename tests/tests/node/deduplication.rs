@@ -237,3 +237,35 @@ fn a_failed_commit_leaves_no_key_in_an_earlier_exchange() {
     retry.expect::<basic::Ack>();
     assert_eq!(all(&mut retry, "inner"), ["retry"]);
 }
+
+#[test]
+fn a_duplicate_is_confirmed_when_a_queue_with_a_limit_has_accepted_its_original() {
+    let node = Node::start_with("message_log.sync_delay = 200\n");
+    let [mut first, mut retry] = [(); 2].map(|()| Wire::open(&node));
+    first.call(declare_exchange());
+    let limit = table([("x-max-length", AMQPValue::LongInt(9)), ("x-overflow", text("reject-publish"))]);
+    first.call(queue_declare("q").with(|m| (m.durable, m.arguments) = (true, limit)));
+    first.call(queue_bind("q", "x", ""));
+    retry.call(confirm::Select::default());
+    send(&mut first, "x", key("1"), "first");
+    first.call(basic::Qos::default());
+    drop(first);
+    send(&mut retry, "x", key("1"), "retry");
+    retry.expect::<basic::Ack>();
+    assert_eq!(all(&mut retry, "q"), ["first"]);
+}
+
+#[test]
+fn a_transaction_with_its_own_duplicate_commits_with_and_without_a_route() {
+    let node = Node::start();
+    let mut c = Wire::open(&node);
+    c.call(declare_exchange());
+    c.call(queue_declare("q").with(|m| m.durable = true));
+    c.call(tx::Select::default());
+    for body in ["unroutable", "routed"] {
+        (0..2).for_each(|_| send(&mut c, "x", key("1"), body));
+        c.call(tx::Commit {});
+        c.call(queue_bind("q", "x", ""));
+    }
+    assert_eq!(all(&mut c, "q"), ["routed"]);
+}

@@ -15,7 +15,7 @@ use metadata::Vhost;
 use node::Node;
 use queue::{ConsumerId, Intervals, Op, Outcome, QueueId, Reply, Sequence, Token};
 use shards::{Record, Route, Turns};
-use topology::{Kept, QueueRecord};
+use topology::{Claim, QueueRecord};
 
 use super::Stop;
 
@@ -129,7 +129,7 @@ impl Mover {
         parcels: &[Parcel<'_>],
     ) -> Result<Vec<Result<(), &'static str>>, String> {
         let (mut outcomes, mut refused) = (vec![Ok(()); parcels.len()], Vec::<u64>::new());
-        let mut keys: Vec<Vec<Kept>> = Vec::with_capacity(parcels.len());
+        let mut keys: Vec<Vec<Claim>> = Vec::with_capacity(parcels.len());
         for (name, (parcel, outcome)) in (1..).zip(parcels.iter().zip(&mut outcomes)) {
             if self.send(vhost, parcel, name) != Reached::Queues {
                 *outcome = Err("the message is unroutable: no binding matches its routing key");

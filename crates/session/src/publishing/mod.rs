@@ -4,6 +4,7 @@
 
 mod confirms;
 mod counters;
+mod deduplication;
 mod fan_out;
 mod interceptors;
 mod router;
@@ -11,8 +12,6 @@ mod run;
 mod transaction;
 
 use std::collections::VecDeque;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use amqp::{MethodId, Properties, PropertiesBuilder, ReplyCode};
@@ -23,11 +22,12 @@ use metadata::{Counted, Sizes};
 use node::Reservation;
 use queue::{Message, Op, PublishIdentity};
 use rustc_hash::FxHashMap;
-use shards::{PUBLISH_NUMBER_BITS, Record, Route, Turn};
-use topology::{Claim, Duplicate, Holder, Kept, RejectionCheck, Remembered};
+use shards::{PUBLISH_NUMBER_BITS, Record, Turn};
+use topology::{Claim, Remembered};
 
 use self::confirms::Confirms;
 use self::counters::PublishCounters;
+use self::deduplication::Deduplication;
 pub(crate) use self::fan_out::ENTRY_BYTES;
 use self::fan_out::FanOut;
 pub(crate) use self::router::check_user_id;
@@ -57,15 +57,6 @@ struct Channel {
     counters: PublishCounters,
 }
 
-/// The deduplication key of a message that its queues have not accepted yet.
-#[derive(Debug)]
-struct KeyInFlight {
-    turn: u64,
-    /// Identifies the message in rejections.
-    publish: u64,
-    key: Kept,
-}
-
 /// The publishing state of a session.
 #[derive(Debug)]
 pub(crate) struct Publishing {
@@ -77,19 +68,12 @@ pub(crate) struct Publishing {
     confirming: Vec<u16>,
     /// The turns that have publishes to confirm, with their start times.
     confirming_since: VecDeque<(u64, Instant)>,
-    keys_in_flight: Vec<KeyInFlight>,
+    deduplication: Deduplication,
     fan_out: FanOut,
     /// Exists once the client has published.
     sizes: Option<Box<Sizes>>,
     /// A message was published since the shards last had no batch of this connection.
     is_active: bool,
-}
-
-impl Drop for Publishing {
-    /// Keys remain only if the session did not end in order.
-    fn drop(&mut self) {
-        self.keys_in_flight.drain(..).for_each(|in_flight| in_flight.key.forget());
-    }
 }
 
 impl Publishing {
@@ -100,7 +84,7 @@ impl Publishing {
             route_memory: None,
             confirming: Vec::new(),
             confirming_since: VecDeque::new(),
-            keys_in_flight: Vec::new(),
+            deduplication: Deduplication::default(),
             fan_out: FanOut::default(),
             sizes: None,
             is_active: false,
@@ -186,7 +170,7 @@ impl Publishing {
                 mark_client_history(record);
                 interceptors::apply(cx.node.settings(), record);
                 let needs_queues = cx.vhost().is_traced() || channel.transaction.is_some();
-                self.router.route(cx, permissions, number, record, (options, alias), needs_queues)
+                self.router.route(cx, permissions, record, (options, alias), needs_queues)
             }),
         };
         if let Err(Error::Retry(retry)) = destinations {
@@ -198,16 +182,19 @@ impl Publishing {
         cx.counters.count(Counted::Publish);
         self.sizes.get_or_insert_default().count(body.len() as u64);
         self.is_active = true;
-        let destinations = destinations?;
+        let mut destinations = destinations?;
         if let Some(transaction) = &mut channel.transaction {
             cx.node.settings().restrictions.check_transaction(transaction.publishes.len()).map_err(Refusal::from)?;
             transaction.admit(&cx.node, &record, &destinations)?;
-            destinations.claims.iter().for_each(|claim| claim.hold(cx.handle.id.0, number));
+            let holder = (cx.handle.id.0, number);
+            destinations.claims.iter().for_each(|claim| claim.hold(holder));
+            // The commit covers the originals in its own transaction.
+            destinations.originals.retain(|original| !original.is_held_by(holder));
             transaction.hold(&cx.node, record, destinations, options.mandatory);
             return Ok(Published { number: 0, is_unroutable: false, rejectable_route: None });
         }
 
-        let Destinations { route, delayed, replies, queues, claims, duplicate, originals } = destinations;
+        let Destinations { route, delayed, replies, queues, claims, originals } = destinations;
         if cx.vhost().is_traced() {
             trace::published(cx, number, record.parts(), &queues);
         }
@@ -221,31 +208,24 @@ impl Publishing {
         let is_unroutable = route.shards.is_empty() && delayed.is_empty() && !is_replied;
         let confirm_number = channel.confirms.as_ref().map(|confirms| confirms.next_number());
         let publish = confirm_number.map(|confirm_number| publish_id(number, confirm_number));
+        // The rejection of a message with a key is reported even without confirms. No channel has the number zero.
+        let keyed = || (!claims.is_empty()).then(|| publish_id(0, self.deduplication.keyed_messages(cx) + 1));
+        let reported = publish.or_else(keyed);
         for HeldBack { route, record } in delayed {
-            cx.staging.enqueue_record(&route, record, publish.unwrap_or(0), cx.node.shards().memory());
+            cx.staging.enqueue_record(&route, record, reported.unwrap_or(0), cx.node.shards().memory());
         }
-        let mut reported = publish;
         if is_unroutable {
             channel.unroutable(cx, number, record.parts(), options.mandatory);
         } else if !route.shards.is_empty() {
-            // The rejection of a message with a key is reported even without confirms. No channel has the number zero.
-            let keyed = || (!claims.is_empty()).then(|| publish_id(0, self.keys_in_flight.len() as u64 + 1));
-            reported = publish.or_else(keyed);
-            keep_keys(cx, &mut self.keys_in_flight, claims, &route, reported.unwrap_or(0));
+            self.deduplication.keep_keys(cx, reported.unwrap_or(0), claims, &originals);
             let name = reported.map_or(0, |publish| route.name(cx.node.shards(), publish));
             if let Some(identity) = identity {
                 route.shards.iter().for_each(|(shard, _)| cx.staging.op(*shard, Op::Identify(*identity)));
             }
             cx.staging.enqueue_record(&route, record, name, cx.node.shards().memory());
         }
-        match (duplicate, reported) {
-            // The publisher has to send it again, in case the earlier message is rejected.
-            (Some(Duplicate::OfRejectable), Some(publish)) => cx.turns.refuse(publish),
-            (Some(Duplicate::OfAccepted), Some(publish)) => {
-                await_earlier_publishes(cx);
-                cx.turns.refuse_with(originals, publish);
-            }
-            _ => {}
+        if let Some(publish) = publish {
+            self.deduplication.await_originals(cx, publish, &originals);
         }
         channel.counters.routed(&route);
         if let Some(confirms) = &mut channel.confirms {
@@ -312,17 +292,16 @@ impl Publishing {
         self.take_transaction(number, MethodId::TX_ROLLBACK).map(drop)
     }
 
-    /// Stages the publishes of the channel's transaction. Returns whether the commit has to wait for any queue.
+    /// Stages the publishes of the channel's transaction. Returns whether the commit has to wait for any queue or original.
     pub(crate) fn commit(&mut self, cx: &mut Context, number: u16) -> Result<bool, Refusal> {
-        let Transaction { publishes, has_duplicate, originals, .. } =
-            self.take_transaction(number, MethodId::TX_COMMIT)?;
+        let Transaction { publishes, .. } = self.take_transaction(number, MethodId::TX_COMMIT)?;
         let channel = self.channels.get_mut(&number).ok_or_else(not_open)?;
-        if has_duplicate {
-            await_earlier_publishes(cx);
-            cx.turns.refuse_with(originals, publish_id(number, 0));
-        }
-        let mut is_enqueued = has_duplicate;
+        let mut is_enqueued = false;
         for (position, held) in (1..).zip(publishes) {
+            let publish = publish_id(number, position);
+            held.destinations.claims.iter().for_each(Claim::commit);
+            self.deduplication.await_originals(cx, publish, &held.destinations.originals);
+            is_enqueued |= !held.destinations.originals.is_empty();
             let current = held.current_route(&cx.node, &cx.vhost().read());
             let HeldPublish { message, envelope_bytes, properties_bytes, mandatory, destinations, .. } = held;
             let parts = split(&message, envelope_bytes, properties_bytes);
@@ -340,10 +319,7 @@ impl Publishing {
             }
             channel.counters.select_exchange(parts.0);
             channel.counters.count_route(&current);
-            let publish = publish_id(number, position);
-            // The message's own keys are forgotten with a rejected original, so that a retry reaches the exchange that dropped it.
-            cx.turns.refuse_with(destinations.originals, publish);
-            keep_keys(cx, &mut self.keys_in_flight, destinations.claims, &current, publish);
+            self.deduplication.keep_keys(cx, publish, destinations.claims, &destinations.originals);
             let name = current.name(cx.node.shards(), publish);
             cx.staging.enqueue_shared(&current, &message, envelope_bytes, properties_bytes, name);
             is_enqueued = true;
@@ -353,10 +329,10 @@ impl Publishing {
 
     // ---- turns ------------------------------------------------------------------------------------------------------
 
-    /// Whether the queue entries that wait to be created leave room for another message.
+    /// Whether the queue entries that wait to be created, and the duplicates that wait for their originals, leave room for another message.
     #[inline]
     pub(crate) fn has_room(&self, cx: &Context) -> bool {
-        self.fan_out.has_room(&cx.staging)
+        self.fan_out.has_room(&cx.staging) && self.deduplication.has_room()
     }
 
     /// Whether the shards may still be working on publishes of this connection.
@@ -399,19 +375,9 @@ impl Publishing {
         waiting
     }
 
-    /// The batches of the current turn have been sent.
-    #[inline]
-    pub(crate) fn turn_sent(&self, cx: &Context) {
-        let of_turn = self.keys_in_flight.iter().rev().take_while(|it| it.turn == cx.turns.current());
-        of_turn.for_each(|it| it.key.set_holder(None));
-    }
-
-    /// The session ends without the results of its last messages. Any later rejection on this node can concern them.
-    pub(crate) fn abandon_keys(&mut self, cx: &Context) {
-        if !self.keys_in_flight.is_empty() {
-            let later = cx.node.shards().later_rejections();
-            self.keys_in_flight.drain(..).for_each(|it| it.key.abandon(later.clone()));
-        }
+    /// See [`Deduplication::unregister`].
+    pub(crate) fn unregister(&mut self, cx: &mut Context) {
+        self.deduplication.unregister(cx);
     }
 
     /// Keeps wide routes only within the node's budget. If the subscribers of a fan-out also publish to it, their routes would otherwise
@@ -432,10 +398,20 @@ impl Publishing {
         }
     }
 
-    /// All batches of a turn are done: confirms its publishes.
-    pub(crate) fn turn_done(&mut self, cx: &mut Context, turn: &Turn) {
+    /// All batches of a turn are done. Returns the turn, unless a duplicate in it waits for its original.
+    #[inline]
+    pub(crate) fn batches_done(&mut self, cx: &Context, turn: Turn) -> Option<Turn> {
         self.fan_out.end_turn(turn.id);
-        self.settle_keys(cx, turn);
+        self.deduplication.batches_done(cx, turn)
+    }
+
+    /// See [`Deduplication::original_settled`].
+    pub(crate) fn original_settled(&mut self, turn: u64, publish: u64, is_stored: bool) -> Option<Turn> {
+        self.deduplication.original_settled(turn, publish, is_stored)
+    }
+
+    /// Confirms the publishes of a turn.
+    pub(crate) fn turn_done(&mut self, cx: &mut Context, turn: &Turn) {
         let since = self.confirming_since.binary_search_by_key(&turn.id, |(turn, _)| *turn).ok();
         let Some((_, since)) = since.and_then(|index| self.confirming_since.remove(index)) else { return };
         cx.node.counters().confirm_latencies.count(cx.now.duration_since(since));
@@ -449,22 +425,6 @@ impl Publishing {
             });
             if !confirms.is_empty() {
                 cx.emit(Output::Confirms { channel: number, confirms });
-            }
-        }
-    }
-
-    /// Forgets the deduplication keys of rejected messages, so that they can be sent again, and tells other nodes about the rest.
-    fn settle_keys(&mut self, cx: &Context, turn: &Turn) {
-        if self.keys_in_flight.is_empty() {
-            return;
-        }
-        let rejected: Vec<u64> = turn.refused().collect();
-        for KeyInFlight { publish, key, .. } in self.keys_in_flight.extract_if(.., |key| key.turn == turn.id) {
-            if rejected.contains(&publish) {
-                key.forget();
-            } else {
-                let state = key.arrived();
-                cx.node.peers().send_exchange_state(cx.vhost().name(), || state);
             }
         }
     }
@@ -500,34 +460,6 @@ fn confirm_with_turn(cx: &mut Context, confirming: &mut Vec<u16>, channel: u16, 
     cx.counters.add(Counted::PublishToConfirm, publishes);
     if confirming.last() != Some(&channel) && !confirming.contains(&channel) {
         confirming.push(channel);
-    }
-}
-
-/// Makes this turn wait until all messages that this node has sent to durable queues are committed. The confirm of a duplicate
-/// stands for the earlier message, which may belong to any connection.
-fn await_earlier_publishes(cx: &mut Context) {
-    let shards = cx.node.shards();
-    cx.await_all_messages(shards.table().durable_slots());
-}
-
-/// Keeps the deduplication keys of a message until its turn is done. Other nodes learn of a key only after that, so they accept a
-/// retry after this node's failure.
-fn keep_keys(cx: &Context, in_flight: &mut Vec<KeyInFlight>, claims: Vec<Claim>, route: &Arc<Route>, publish: u64) {
-    for key in claims.into_iter().map(Claim::keep) {
-        let (handle, before) = (Arc::clone(&cx.handle), cx.handle.rejections.load(Ordering::Acquire));
-        // Shards do not count the rejections of a connection that has ended, so any rejection on this node can then be its message.
-        let of_node = cx.node.shards().later_rejections();
-        let check = RejectionCheck(Arc::new(move || {
-            handle.rejections.load(Ordering::Acquire) != before
-                || (handle.is_released.load(Ordering::SeqCst) && of_node.0())
-        }));
-        let shards = cx.node.shards();
-        let may_fail = route.may_fail(shards);
-        // The commit of a duplicate waits for durable shards only.
-        let is_awaited = !may_fail || route.shards.iter().all(|(shard, _)| shards.table().is_durable(*shard));
-        let check = if is_awaited { check } else { RejectionCheck::always() };
-        key.set_in_flight(Some(Holder::Turn(cx.handle.id.0)), may_fail, check);
-        in_flight.push(KeyInFlight { turn: cx.turns.current(), publish, key });
     }
 }
 

@@ -8,11 +8,11 @@ use dead_letter::with_blind_keys;
 use inboxes::ReplyKey;
 use shards::{Record, Route, RouteCache, Versions, sender_selected, split_envelope, without_bcc};
 use topology::auth::{Tag, User};
-use topology::{Claim, Duplicate, ExchangeKind, Holder, MessageHeaders, QueueRecord, RejectionCheck, RouteSet};
+use topology::{Claim, ExchangeKind, MessageHeaders, Original, QueueRecord, RouteSet};
 
 use crate::context::Context;
 use crate::direct_reply;
-use crate::error::{Refusal, Result, Wait};
+use crate::error::{Refusal, Result};
 use crate::permissions::Permissions;
 use crate::record::{Parts, set_properties};
 use crate::request::{KeyAlias, PublishOptions};
@@ -29,16 +29,14 @@ pub(super) struct Destinations {
     pub(super) queues: Vec<Arc<QueueRecord>>,
     /// Keys that deduplicating exchanges have recorded for the message.
     pub(super) claims: Vec<Claim>,
-    /// A deduplicating exchange dropped the message.
-    pub(super) duplicate: Option<Duplicate>,
-    /// The messages in flight that it duplicates.
-    pub(super) originals: Vec<RejectionCheck>,
+    /// The messages because of which deduplicating exchanges have dropped it, unless they are stored.
+    pub(super) originals: Vec<Original>,
 }
 
 impl Destinations {
     pub(super) fn of_route(route: Arc<Route>) -> Self {
         let (delayed, replies, queues, claims) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-        Self { route, delayed, replies, queues, claims, duplicate: None, originals: Vec::new() }
+        Self { route, delayed, replies, queues, claims, originals: Vec::new() }
     }
 
     /// One queue, or none if it was deleted.
@@ -69,12 +67,10 @@ impl Router {
     }
 
     /// Routes a message by its routing key and the keys in its `CC` and `BCC` headers, and removes the `BCC` header.
-    /// `number` is the channel. A duplicate fails with a retry while another connection is about to send its original.
     pub(super) fn route(
         &mut self,
         cx: &Context,
         permissions: &Permissions,
-        number: u16,
         record: &mut Record,
         (options, alias): (PublishOptions, Option<KeyAlias<'_>>),
         needs_queues: bool,
@@ -121,19 +117,7 @@ impl Router {
         }
         let route = Arc::new(Route::found(found, topology.version(), cx.node.shards().table()));
         drop(topology);
-        let (claims, mut duplicate, mut originals) = (found.take_claims(), found.duplicate(), found.take_originals());
-        for &holder in found.holders() {
-            match holder {
-                Holder::Turn(connection) if connection == cx.handle.id.0 => {}
-                Holder::Transaction(connection, channel) if (connection, channel) == (cx.handle.id.0, number) => {}
-                // The commit that this publish awaits must follow the original. Any short wait lets the other turn end.
-                Holder::Router | Holder::Turn(_) => return Err(Wait::Metadata.into()),
-                Holder::Transaction(..) => {
-                    duplicate = Some(Duplicate::OfRejectable);
-                    originals.push(RejectionCheck::always());
-                }
-            }
-        }
+        let (claims, originals) = (found.take_claims(), found.take_originals());
         if is_cacheable && !found.varies() {
             self.cache.put(envelope, versions, Arc::clone(&route));
         }
@@ -150,7 +134,6 @@ impl Router {
             replies,
             queues: if needs_queues { found.as_slice().to_vec() } else { Vec::new() },
             claims,
-            duplicate,
             originals,
         })
     }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use dead_letter::delayed_message::HeldBack;
 use node::{Node, Reservation, TransactionMemory};
 use shards::{Record, Route};
-use topology::{QueueRecord, RejectionCheck, Topology};
+use topology::{QueueRecord, Topology};
 
 use super::fan_out;
 use super::router::Destinations;
@@ -17,10 +17,6 @@ use crate::error::Refusal;
 #[derive(Debug, Default)]
 pub(super) struct Transaction {
     pub(super) publishes: Vec<HeldPublish>,
-    /// A deduplicating exchange dropped one of the publishes.
-    pub(super) has_duplicate: bool,
-    /// The messages that those publishes duplicate, if they were in flight.
-    pub(super) originals: Vec<RejectionCheck>,
     memory: TransactionMemory,
 }
 
@@ -60,8 +56,6 @@ impl Transaction {
     }
 
     pub(super) fn hold(&mut self, node: &Node, record: Record, mut destinations: Destinations, mandatory: bool) {
-        self.has_duplicate |= destinations.duplicate.is_some();
-        self.originals.extend_from_slice(&destinations.originals);
         let delayed = std::mem::take(&mut destinations.delayed);
         let mandatory = mandatory && delayed.is_empty();
         let copies = delayed.into_iter();

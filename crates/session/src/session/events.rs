@@ -87,6 +87,11 @@ impl Session {
             Event::Deliver(_) => unreachable!("`event` handles deliveries"),
             Event::BatchDone { shard, number } => self.batch_done(shard, number),
             Event::Rejected { shard, number, publish } => cx.turns.refused(shard, number, publish),
+            Event::OriginalSettled { turn, publish, is_stored } => {
+                if let Some(turn) = self.publishing.original_settled(turn, publish, is_stored) {
+                    self.turn_done(&turn);
+                }
+            }
             Event::Reply { token: REQUESTER_READY, .. } => cx.responding.requester_is_ready(),
             Event::Reply { token, reply } => {
                 self.continue_request(token, |this, channel, pending| {
@@ -352,7 +357,6 @@ impl Session {
             self.sent_to.transient |= !is_durable;
             batches.push((sent.shard, sent.number, sent.bytes));
         });
-        self.publishing.turn_sent(cx);
         if self.backpressure.is_disconnected() {
             let bytes: u64 = batches.iter().map(|&(_, _, bytes)| bytes as u64).sum();
             cx.node.alarms().count_disconnected(bytes + extra_copies * ENTRY_BYTES);
@@ -363,6 +367,7 @@ impl Session {
         }
         if (!batches.is_empty() || !waiting.is_empty())
             && let Some(turn) = cx.turns.end(batches, waiting)
+            && let Some(turn) = self.publishing.batches_done(cx, turn)
         {
             self.turn_done(&turn);
             self.backpressure.check_channel(&mut self.cx);
@@ -372,13 +377,13 @@ impl Session {
     fn batch_done(&mut self, shard: ShardSlot, number: u64) {
         let (bytes, done) = self.cx.turns.batch_done(shard, number);
         self.backpressure.applied(bytes, &mut self.publishing);
-        if let Some(turn) = done {
+        if let Some(turn) = done.and_then(|turn| self.publishing.batches_done(&self.cx, turn)) {
             self.turn_done(&turn);
         }
         self.consuming.batch_done(&mut self.cx);
     }
 
-    /// All batches of a turn are done.
+    /// All batches of a turn are done, and the originals of its duplicates have their results.
     fn turn_done(&mut self, turn: &Turn) {
         self.publishing.turn_done(&mut self.cx, turn);
         self.consuming.turn_done(turn.id);

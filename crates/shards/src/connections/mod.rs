@@ -5,7 +5,7 @@ mod disk;
 pub(crate) mod sessions;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
 use cluster::MemberId;
 use inboxes::{ConnectionHandle, Event, Limit, ShardSlot, Share, Waiter};
@@ -42,8 +42,6 @@ pub(crate) struct ShardConnections {
     pub(crate) is_inline: bool,
     /// Reports which nodes are stopping. Only a durable shard has it, because only its queues outlive a node.
     groups: Option<Arc<Groups>>,
-    /// Counts rejected publishes, also those of connections that have ended. All shards of a node share it.
-    pub(crate) rejections: Arc<AtomicU64>,
 }
 
 struct Client {
@@ -216,7 +214,6 @@ impl ShardConnections {
             is_shared: false,
             is_inline: false,
             groups: None,
-            rejections: Arc::default(),
         }
     }
 
@@ -413,12 +410,7 @@ impl ShardConnections {
     /// Queues an event for a connection until the next flush.
     #[inline]
     pub(crate) fn send(&mut self, connection: u64, event: Event) {
-        let client = self.connections.get_mut(&connection);
-        if let Event::Rejected { .. } = event {
-            self.rejections.fetch_add(1, Ordering::SeqCst);
-            client.iter().for_each(|client| _ = client.handle.rejections.fetch_add(1, Ordering::SeqCst));
-        }
-        let Some(client) = client else { return };
+        let Some(client) = self.connections.get_mut(&connection) else { return };
         if let Some(remote) = &client.remote {
             return self.sessions.send(remote.node, connection, event);
         }

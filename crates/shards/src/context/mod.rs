@@ -7,7 +7,7 @@ pub(crate) mod places;
 mod queue_settings;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use durable::Store;
 use inboxes::{ClientInput, MetadataInput, ReplicaInput, ShardAddress, ShardInput, ShardSlot, StreamUsers};
@@ -78,8 +78,6 @@ pub struct ShardContext {
     /// The number of backups that read the log and the segments. It stays locked while dead segments are deleted.
     pub(crate) pins: Mutex<usize>,
     integrity: Integrity,
-    /// The number of rejected publishes.
-    pub(crate) rejections: Arc<AtomicU64>,
 }
 
 /// Runs disk I/O on a background thread. Never completes if the runtime shuts down first.
@@ -121,7 +119,6 @@ impl ShardContext {
             memory,
             is_log_of_others_full: AtomicBool::new(false),
             pins: Mutex::new(0),
-            rejections: Arc::default(),
             integrity: Integrity::new(settings.integrity),
         }
     }
@@ -129,12 +126,6 @@ impl ShardContext {
     /// Whether another node can become a shard's leader, and all nodes can decode batch results.
     pub(crate) fn logs_results(&self) -> bool {
         self.peers.has_links() && self.peers.all_support(inboxes::FeatureLevel::BATCH_RESULTS)
-    }
-
-    /// Reports whether any publish has been rejected since this call.
-    pub fn later_rejections(&self) -> topology::RejectionCheck {
-        let (count, before) = (Arc::clone(&self.rejections), self.rejections.load(Ordering::SeqCst));
-        topology::RejectionCheck(Arc::new(move || count.load(Ordering::SeqCst) != before))
     }
 
     /// The configuration.

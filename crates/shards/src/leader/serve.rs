@@ -13,9 +13,9 @@ use super::entry_builder::is_unawaited;
 use super::filters::{self, has_enqueue};
 use super::{Context, Environment, Leader};
 
-/// The consumer number in a settlement for no queue that makes its batch wait for the messages that a full log holds back. A leader of
-/// an earlier release ignores it.
-pub const AWAITS_BLOCKED_MESSAGES: u32 = u32::MAX;
+/// The consumer number in a settlement for no queue that makes its batch wait for the messages that a full log holds back. Only
+/// nodes of an earlier release send it, before they confirm a duplicate.
+pub(super) const AWAITS_BLOCKED_MESSAGES: u32 = u32::MAX;
 
 impl Leader {
     /// `from` is `None` for a batch of this node. `is_repeated` means that this leader has accepted the batch before.

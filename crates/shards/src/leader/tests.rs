@@ -325,7 +325,7 @@ fn a_full_log_blocks_only_the_connections_that_publish() {
 #[test]
 fn the_confirm_of_a_duplicate_waits_for_the_messages_that_a_full_log_blocks() {
     let mut it = Fixture::new(None);
-    let consumer = queue::ConsumerId { connection: CONNECTION + 1, local: crate::AWAITS_BLOCKED_MESSAGES };
+    let consumer = queue::ConsumerId { connection: CONNECTION + 1, local: super::serve::AWAITS_BLOCKED_MESSAGES };
     let (outcome, sequences) = (queue::Outcome::Ack, queue::Intervals::default());
     let barrier = Op::Settle { queue: queue::QueueId(0), consumer, outcome, sequences };
     it.node.is_log_full.set(true);

@@ -49,8 +49,7 @@ impl MemoryShard {
     pub(crate) fn new(slot: ShardSlot, context: &ShardContext) -> Self {
         let (store, index) = (context.store(), u32::try_from(slot.index()).expect("the shard count is small"));
         let spill = Spill::new(Arc::clone(store.fs()), store.dir(), index);
-        let mut connections = ShardConnections::new(Disk::Spill(spill, Arc::clone(context.memory())));
-        connections.rejections = Arc::clone(&context.rejections);
+        let connections = ShardConnections::new(Disk::Spill(spill, Arc::clone(context.memory())));
         Self {
             slot,
             queues: Shard::new(),

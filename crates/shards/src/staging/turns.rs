@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 
 use inboxes::ShardSlot;
-use topology::RejectionCheck;
 
 use crate::publish_name::{PUBLISH_NUMBER_BITS, TOLERATES_LOST_QUEUE};
 
@@ -11,11 +10,7 @@ use crate::publish_name::{PUBLISH_NUMBER_BITS, TOLERATES_LOST_QUEUE};
 #[derive(Debug, Default)]
 pub struct Turns {
     next: u64,
-    /// The publishes of the current turn that are already rejected.
-    refused: Vec<u64>,
     open: VecDeque<Turn>,
-    /// The turn and the name of each dropped duplicate whose original was in flight.
-    duplicates: Vec<(u64, u64, RejectionCheck)>,
 }
 
 /// The batches that a publisher sent in one turn.
@@ -31,6 +26,11 @@ pub struct Turn {
 }
 
 impl Turn {
+    /// Adds publishes that are rejected although no queue has refused them.
+    pub fn reject(&mut self, publishes: Vec<u64>) {
+        self.refused.extend(publishes);
+    }
+
     /// All publishes that a queue refused.
     pub fn refused(&self) -> impl Iterator<Item = u64> + '_ {
         self.refused.iter().copied()
@@ -56,31 +56,15 @@ impl Turns {
 
     /// Ends the turn. `batches` have a shard, a number and a size. The channels in `waiting` wait until they are done.
     pub fn end(&mut self, batches: Vec<(ShardSlot, u64, usize)>, waiting: Vec<(u16, u32)>) -> Option<Turn> {
-        let turn = Turn { id: self.next, batches, waiting, refused: std::mem::take(&mut self.refused) };
+        let turn = Turn { id: self.next, batches, waiting, refused: Vec::new() };
         self.next += 1;
         if turn.batches.is_empty() {
-            return Some(self.finish(turn));
+            return Some(turn);
         }
         // An idle subscriber has had only one open turn.
         self.open.reserve_exact(usize::from(self.open.is_empty()));
         self.open.push_back(turn);
         None
-    }
-
-    /// Rejects a publish of the current turn before it reaches a queue.
-    pub fn refuse(&mut self, publish: u64) {
-        self.refused.push(publish);
-    }
-
-    /// Rejects a publish of the current turn if one of the messages that it duplicates may be rejected when the turn is done.
-    pub fn refuse_with(&mut self, originals: Vec<RejectionCheck>, publish: u64) {
-        self.duplicates.extend(originals.into_iter().map(|original| (self.next, publish, original)));
-    }
-
-    fn finish(&mut self, mut turn: Turn) -> Turn {
-        let own = self.duplicates.extract_if(.., |(id, ..)| *id == turn.id);
-        turn.refused.extend(own.filter(|(.., original)| original.0()).map(|(_, publish, _)| publish));
-        turn
     }
 
     /// A queue refused a publish of a batch that is not done.
@@ -102,7 +86,7 @@ impl Turns {
                     // An idle connection holds no buffer.
                     self.open = VecDeque::new();
                 }
-                return (bytes, done.map(|turn| self.finish(turn)));
+                return (bytes, done);
             }
         }
         (0, None)

@@ -25,8 +25,7 @@ struct ShardTask {
 
 impl ShardTask {
     fn new(context: Arc<ShardContext>, slot: ShardSlot) -> Self {
-        let mut clients = Clients::new(slot, context.peers().incarnation());
-        clients.connections.rejections = Arc::clone(&context.rejections);
+        let clients = Clients::new(slot, context.peers().incarnation());
         Self { context, slot, clients, replica: None, wakes_at_ms: None }
     }
 
