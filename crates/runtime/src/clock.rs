@@ -3,12 +3,12 @@
 //! The cluster time is the monotonic clock plus an offset. The `replication` crate derives the offset from the system clocks of a
 //! majority of the voters and calls [`set_offsets`]. A process that runs no node uses the system clock at its first reading.
 //!
-//! A deadline is computed from [`latest_ms`] and compared with [`now_ms`]. The two differ only while the voters' clocks disagree, so
-//! a disagreement can delay an expiry but cannot advance it.
+//! A deadline is computed from [`latest_ms`] and compared with [`now_ms`]. The two differ only while the voters' clocks disagree, or
+//! have just stepped forwards. Both can therefore delay the expiry of a new message, but cannot advance it.
 
 use std::pin::Pin;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use tokio::time::Sleep;
@@ -22,11 +22,14 @@ static OFFSETS: Offsets = Offsets::new();
 /// The longest sleep of a [`Timer`]. The cluster time can step forwards while a task sleeps.
 const MAX_SLEEP: Duration = Duration::from_secs(1);
 
+/// A system clock that is ahead of the cluster time by more than this many milliseconds has stepped. Less is drift or rounding.
+const MIN_STEP_MS: u64 = 1000;
+
 /// The cluster time. It is close to the epoch until a cluster node has learned the time, so no deadline is due before that.
 ///
 /// A correction can set it back by one millisecond.
 pub fn now_ms() -> u64 {
-    bounds_ms().0
+    agreed_bounds_ms().0
 }
 
 /// The latest time that it can be. Timestamps from which deadlines are computed use it.
@@ -36,6 +39,13 @@ pub fn latest_ms() -> u64 {
 
 /// [`now_ms`] and [`latest_ms`] from one reading of the clock.
 pub fn bounds_ms() -> (u64, u64) {
+    let (now, latest) = agreed_bounds_ms();
+    // The offsets follow a step only at their next update.
+    let system = with_offsets(|offsets| offsets.is_sole_voter.load(Ordering::Relaxed)).then(system_ms);
+    (now, system.filter(|system| system.saturating_sub(latest) > MIN_STEP_MS).unwrap_or(latest))
+}
+
+fn agreed_bounds_ms() -> (u64, u64) {
     simulated::with_clock(simulated::Clock::bounds_ms).unwrap_or_else(|| OFFSETS.bounds_ms(elapsed_ms(), system_ms))
 }
 
@@ -52,9 +62,16 @@ pub fn monotonic_ms() -> u64 {
 
 /// Sets by how much [`now_ms`] and [`latest_ms`] exceed [`monotonic_ms`].
 pub fn set_offsets(now_ms: u64, latest_ms: u64) {
-    if simulated::with_clock(|clock| clock.offsets.set(now_ms, latest_ms)).is_none() {
-        OFFSETS.set(now_ms, latest_ms);
-    }
+    with_offsets(|offsets| offsets.set(now_ms, latest_ms));
+}
+
+/// Sets whether this node's system clock alone decides the cluster time. [`latest_ms`] then follows a forward step at once.
+pub fn set_sole_voter(is_sole_voter: bool) {
+    with_offsets(|offsets| offsets.is_sole_voter.store(is_sole_voter, Ordering::Relaxed));
+}
+
+fn with_offsets<T>(call: impl Fn(&Offsets) -> T) -> T {
+    simulated::with_clock(|clock| call(&clock.offsets)).unwrap_or_else(|| call(&OFFSETS))
 }
 
 /// The differences between the cluster time and the monotonic clock.
@@ -63,11 +80,12 @@ pub(crate) struct Offsets {
     /// Zero until the first reading or the first call of [`Offsets::set`].
     now_ms: AtomicU64,
     latest_ms: AtomicU64,
+    is_sole_voter: AtomicBool,
 }
 
 impl Offsets {
     pub(crate) const fn new() -> Self {
-        Self { now_ms: AtomicU64::new(0), latest_ms: AtomicU64::new(0) }
+        Self { now_ms: AtomicU64::new(0), latest_ms: AtomicU64::new(0), is_sole_voter: AtomicBool::new(false) }
     }
 
     fn set(&self, now_ms: u64, latest_ms: u64) {

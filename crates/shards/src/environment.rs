@@ -93,6 +93,10 @@ impl Environment for NodeEnvironment<'_> {
         self.context.is_log_full()
     }
 
+    fn blocks_messages(&self) -> bool {
+        self.context.is_log_full() || self.context.awaits_clock_step()
+    }
+
     fn needs_own_file(&self, bytes: u64) -> bool {
         bytes > u64::from(self.context.settings().log_file_bytes)
     }

@@ -114,6 +114,10 @@ impl Environment for &FakeNode {
         self.is_log_full.get()
     }
 
+    fn blocks_messages(&self) -> bool {
+        self.is_log_full()
+    }
+
     fn needs_own_file(&self, bytes: u64) -> bool {
         bytes >= OVERSIZED_BYTES as u64
     }

@@ -9,11 +9,11 @@ use warrenmq_tests::clock::FakeClock;
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::methods::{consume, exchange_declare, publish, qos, queue_bind, queue_declare, table, text};
 use warrenmq_tests::mqtt::{self, Connect, Publish};
-use warrenmq_tests::{Node, Wire, With, eventually};
+use warrenmq_tests::{Node, Setup, Wire, With, eventually};
 
 const HOUR_MS: i32 = 3_600_000;
 /// The error of a wrong clock. It exceeds every duration of the fixture.
-const DAY_SECONDS: i64 = 86_400;
+pub(crate) const DAY_SECONDS: i64 = 86_400;
 /// Longer than the 10 seconds after which a node follows a step of the majority.
 const LASTING_STEP_MS: i32 = 12_000;
 /// The queues of the fixture that have one message each.
@@ -38,7 +38,7 @@ fn expiring(ms: i32) -> BasicProperties {
 }
 
 /// Stores messages through `node` that each kind of deadline keeps for an hour.
-fn fill(node: &Node) {
+pub(crate) fn fill(node: &Node) {
     let mut c = Wire::open(node);
     let hour = |name| table([(name, AMQPValue::LongInt(HOUR_MS))]);
     declare(&mut c, "queue-ttl", hour("x-message-ttl"));
@@ -64,18 +64,23 @@ fn fill(node: &Node) {
 
 /// Checks through `node` that no deadline of [`fill`] has passed.
 fn check(node: &Node) {
+    assert_eq!(Wire::open(node).ready("delayed"), 0);
+    check_stored(node);
+}
+
+/// Checks through `node` that no message of [`fill`] has expired.
+pub(crate) fn check_stored(node: &Node) {
     let mut c = Wire::open(node);
     for queue in QUEUES {
         assert_eq!(c.ready(queue), 1, "{queue}");
     }
-    assert_eq!(c.ready("delayed"), 0);
     c.call(qos(1));
     c.call(consume("stream", "t").with(|m| m.arguments = table([("x-stream-offset", text("first"))])));
     assert_eq!(c.delivery().text().trim(), "5");
 }
 
 /// Returns when a message with this TTL has expired in a queue of `node`.
-fn await_expiry(node: &Node, ttl_ms: i32) {
+pub(crate) fn await_expiry(node: &Node, ttl_ms: i32) {
     let mut c = Wire::open(node);
     c.call(queue_declare("timer").with(|m| m.exclusive = true));
     c.publish_with(publish("", "timer"), expiring(ttl_ms), "");
@@ -207,4 +212,65 @@ fn a_node_whose_time_stays_ahead_adopts_the_time_of_nodes_that_have_restarted() 
     eventually("the node restarts", || cluster.node(0).log().contains("restarting to adopt their time"));
     eventually("it serves clients again", || cluster.node(0).ctl(&["await_startup"]).status.success());
     eventually("all nodes have one time", || !has_problem(cluster.node(1), "clock"));
+}
+
+/// Corrects a clock that is a day behind, and publishes through `node` before the cluster time has followed.
+fn publishes_after_a_step(clock: &FakeClock, node: &Node, await_samples: impl FnOnce()) {
+    let mut c = Wire::open(node);
+    for queue in ["before", "after"] {
+        c.call(queue_declare(queue).with(|m| m.exclusive = true));
+    }
+    c.publish_with(publish("", "before"), expiring(HOUR_MS), "").has_ready("before", 1);
+    clock.set_error(0);
+    await_samples();
+    c.publish_with(publish("", "after"), expiring(HOUR_MS), "").has_ready("after", 1);
+    fill(node);
+    // The first message expires when the cluster time follows the step.
+    c.has_ready("before", 0);
+    // Stream retention runs once per second.
+    await_expiry(node, 1500);
+    assert_eq!(c.ready("after"), 1);
+    check(node);
+}
+
+fn start_single(clock: &FakeClock) -> Node {
+    let mut setup = Setup::default();
+    clock.install(&mut setup);
+    Node::start_as(setup)
+}
+
+fn has_seen_step(node: &Node) -> bool {
+    node.log().contains("system clocks have stepped forwards")
+}
+
+#[test]
+fn messages_that_follow_a_forward_step_of_a_single_node_do_not_age_by_it() {
+    let Some(clock) = FakeClock::new() else { return };
+    clock.set_error(-DAY_SECONDS);
+    publishes_after_a_step(&clock, &start_single(&clock), || {});
+}
+
+#[test]
+fn messages_that_follow_a_forward_step_of_all_nodes_do_not_age_by_it() {
+    let Some(clock) = FakeClock::new() else { return };
+    clock.set_error(-DAY_SECONDS);
+    let cluster = Cluster::start_as("", |_, setup| clock.install(setup));
+    let await_samples = || eventually("all nodes see the step", || cluster.nodes().into_iter().all(has_seen_step));
+    publishes_after_a_step(&clock, cluster.node(0), await_samples);
+}
+
+#[test]
+fn a_forward_step_that_is_undone_postpones_no_expiry_in_a_durable_queue() {
+    let Some(clock) = FakeClock::new() else { return };
+    let node = start_single(&clock);
+    let mut c = Wire::open(&node);
+    declare(&mut c, "short", table([("x-message-ttl", AMQPValue::LongInt(100))]));
+    c.call(confirm::Select::default());
+    clock.set_error(DAY_SECONDS);
+    c.publish("", "short", "");
+    c.call(qos(0));
+    eventually("the node sees the step", || has_seen_step(&node));
+    clock.set_error(0);
+    c.all_confirmed(1..=1);
+    c.has_ready("short", 0);
 }

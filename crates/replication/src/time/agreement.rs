@@ -90,6 +90,15 @@ pub struct ClockStatus {
     pub is_outlier: bool,
 }
 
+/// A forward step of the majority's clocks.
+#[derive(Clone, Copy, Debug)]
+struct Step {
+    /// The monotonic time at which it was first seen.
+    since_ms: u64,
+    /// The time after the step.
+    target: u64,
+}
+
 /// One node's cluster time.
 #[derive(Debug, Default)]
 pub(crate) struct TimeAgreement {
@@ -101,16 +110,23 @@ pub(crate) struct TimeAgreement {
     voters: usize,
     /// The monotonic time since which the first samples have disagreed.
     disagrees_since_ms: Option<u64>,
-    /// The monotonic time since which the majority has been far ahead.
-    stepped_at_ms: Option<u64>,
+    /// A forward step of the majority that the time has not followed yet.
+    step: Option<Step>,
     /// The monotonic time of the last backward correction.
     slewed_at_ms: u64,
     status: ClockStatus,
 }
 
 impl TimeAgreement {
+    /// The upper bound includes a pending step, so that new messages do not age by it.
     pub(crate) fn time(&self) -> Option<Bounds> {
-        self.time
+        let target = self.step.map_or(0, |step| step.target);
+        self.time.map(|time| Bounds { latest: time.latest.max(target), ..time })
+    }
+
+    /// The size of a forward step that the time has not followed yet.
+    pub(crate) fn pending_step_ms(&self) -> Option<u64> {
+        Some(self.step?.target.saturating_sub(self.time?.earliest))
     }
 
     pub(crate) fn is_confirmed(&self) -> bool {
@@ -152,7 +168,7 @@ impl TimeAgreement {
             let latest = if is_certain { offset } else { bounds.latest.max(offset) };
             self.time = Some(Bounds { earliest: offset, latest });
         } else {
-            self.stepped_at_ms = None;
+            self.step = None;
         }
         self.status = self.time.map(|time| status_of(time, samples, bounds)).unwrap_or_default();
     }
@@ -181,8 +197,9 @@ impl TimeAgreement {
         let taken = samples.confirmed.iter().map(|time| time.earliest).max().unwrap_or(0);
         let offset = offset.max(taken.min(bounds.earliest));
         let is_step = bounds.earliest.saturating_sub(offset) > CLOCK_TOLERANCE_MS;
-        self.stepped_at_ms = is_step.then(|| self.stepped_at_ms.unwrap_or(monotonic_ms));
-        if self.stepped_at_ms.is_some_and(|at_ms| monotonic_ms < at_ms + STEP_DELAY_MS) {
+        let since_ms = self.step.map_or(monotonic_ms, |step| step.since_ms);
+        self.step = is_step.then_some(Step { since_ms, target: bounds.earliest });
+        if is_step && monotonic_ms < since_ms + STEP_DELAY_MS {
             return offset;
         }
         let is_ahead = offset.saturating_sub(bounds.latest) > SLEW_THRESHOLD_MS;
@@ -190,7 +207,7 @@ impl TimeAgreement {
             self.slewed_at_ms = monotonic_ms;
             return offset - 1;
         }
-        self.stepped_at_ms = None;
+        self.step = None;
         offset.max(bounds.earliest)
     }
 }
@@ -296,9 +313,12 @@ mod tests {
     #[test]
     fn a_step_of_the_majority_is_followed_only_if_it_lasts() {
         let mut agreement = started(&samples(1, &[TRUE]));
-        assert_eq!(run(&mut agreement, 1..=9, &samples(1, &[AHEAD])), Some(Bounds::exact(TRUE)));
+        assert_eq!(run(&mut agreement, 1..=9, &samples(1, &[AHEAD])), Some(Bounds { earliest: TRUE, latest: AHEAD }));
         assert_eq!(run(&mut agreement, 10..=10, &samples(1, &[TRUE + 5])), Some(Bounds::exact(TRUE + 5)));
-        assert_eq!(run(&mut agreement, 11..=20, &samples(1, &[AHEAD])), Some(Bounds::exact(TRUE + 5)));
+        assert_eq!(
+            run(&mut agreement, 11..=20, &samples(1, &[AHEAD])),
+            Some(Bounds { earliest: TRUE + 5, latest: AHEAD })
+        );
         assert_eq!(run(&mut agreement, 21..=21, &samples(1, &[AHEAD])), Some(Bounds::exact(AHEAD)));
         assert_eq!(run(&mut agreement, 22..=31, &samples(1, &[TRUE])), Some(Bounds::exact(AHEAD - 10)));
         assert_eq!(agreement.status().lead_ms, HOUR - 10);

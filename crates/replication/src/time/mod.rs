@@ -159,13 +159,17 @@ impl ClusterTime {
             confirmed: of_members.filter_map(|(_, sample)| sample.confirmed).collect(),
             legacy_members,
         };
-        let before = state.agreement.status();
+        let (before, was_stepping) = (state.agreement.status(), state.agreement.pending_step_ms().is_some());
         state.agreement.update(monotonic_ms, &samples);
         if state.agreement.is_superseded(&samples) {
             let _ = self.superseded.set(());
         }
         let time = state.agreement.time().unwrap_or(Bounds::exact(0));
         clock::set_offsets(time.earliest, time.latest);
+        clock::set_sole_voter(samples.voters == 1 && configuration.voters.contains(&self.peers.me()));
+        if let Some(step_ms) = state.agreement.pending_step_ms().filter(|_| !was_stepping) {
+            tracing::warn!(step_ms, "system clocks have stepped forwards; the cluster time follows in 10 seconds");
+        }
         log_change(before, state.agreement.status());
         self.update_outliers(&mut state);
     }

@@ -78,7 +78,11 @@ pub struct ShardContext {
     /// The number of backups that read the log and the segments. It stays locked while dead segments are deleted.
     pub(crate) pins: Mutex<usize>,
     integrity: Integrity,
+    do_clocks_disagree: AtomicBool,
 }
+
+/// Messages are accepted during a pending clock step of up to this many milliseconds. They expire that much too late if it is undone.
+const MAX_ANTICIPATED_STEP_MS: u64 = 60_000;
 
 /// Runs disk I/O on a background thread. Never completes if the runtime shuts down first.
 pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
@@ -119,6 +123,7 @@ impl ShardContext {
             memory,
             is_log_of_others_full: AtomicBool::new(false),
             pins: Mutex::new(0),
+            do_clocks_disagree: AtomicBool::new(false),
             integrity: Integrity::new(settings.integrity),
         }
     }
@@ -320,6 +325,18 @@ impl ShardContext {
     /// Whether the log of any node has room for removals only.
     pub(crate) fn is_log_full(&self) -> bool {
         self.is_log_of_others_full.load(Ordering::Relaxed) || self.store.is_full()
+    }
+
+    /// Whether the system clocks have stepped far forwards, and the cluster time has not followed yet. If they returned, a message
+    /// with the new time would keep all later ones in its queue from expiring.
+    pub(crate) fn awaits_clock_step(&self) -> bool {
+        let (now_ms, latest_ms) = runtime::clock::bounds_ms();
+        latest_ms.saturating_sub(now_ms) > MAX_ANTICIPATED_STEP_MS && !self.do_clocks_disagree.load(Ordering::Relaxed)
+    }
+
+    /// Records whether no majority agrees on the time. That can last, so it blocks no messages.
+    pub fn set_clocks_disagree(&self, do_disagree: bool) {
+        self.do_clocks_disagree.store(do_disagree, Ordering::Relaxed);
     }
 
     /// Records whether the log of another node has room for removals only.

@@ -54,6 +54,8 @@ pub(crate) trait Environment: SettingsSource + Transport {
     fn entry_time_ms(&self) -> u64;
     /// Whether the log of any node has room for removals only.
     fn is_log_full(&self) -> bool;
+    /// Whether new messages must stay out of the log, because a log is full or their timestamp would be uncertain.
+    fn blocks_messages(&self) -> bool;
     /// Whether an entry of this size is larger than a log file.
     fn needs_own_file(&self, bytes: u64) -> bool;
     /// Claims room for such an entry. Returns `false` if the disk of any connected node lacks it.

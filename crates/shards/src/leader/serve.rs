@@ -65,7 +65,7 @@ impl Leader {
         has_messages = has_messages && self.accepts_messages(from, id, &mut batch, is_repeated, cx);
         // Messages stay out of a full log, so that the removals which free space are not queued behind them.
         let is_blocked = if has_messages {
-            self.batches.has_blocked() || cx.env.is_log_full()
+            self.batches.has_blocked() || cx.env.blocks_messages()
         } else {
             // A batch that was done or logged before already follows all earlier messages of its node.
             awaits_blocked && self.batches.has_blocked() && !is_repeated && !has_enqueue(&batch)
@@ -128,9 +128,9 @@ impl Leader {
         self.proposals.add_messages(id, batch, delivers_early, &cx.env)
     }
 
-    /// Adds the blocked messages to entries, if all logs have room again.
+    /// Adds the blocked messages to entries, if nothing blocks them any more.
     pub(super) fn log_blocked(&mut self, cx: &mut Context<'_, impl Environment>) {
-        if !self.batches.has_blocked() || cx.env.is_log_full() {
+        if !self.batches.has_blocked() || cx.env.blocks_messages() {
             return;
         }
         let mut entries = FxHashMap::default();
