@@ -28,11 +28,13 @@ impl<'a> StoredChunk<'a> {
         Some(Self { header, bytes })
     }
 
-    /// Replaces the first offset of each chunk in `chunks`. It stops at a malformed chunk.
-    pub fn renumber(mut chunks: &mut [u8], new_offset: impl Fn(u64) -> u64) {
+    /// Replaces the first offset of each chunk in `chunks`, and adds `shift_ms` to its timestamp. It stops at a malformed chunk.
+    pub fn rewrite(mut chunks: &mut [u8], new_offset: impl Fn(u64) -> u64, shift_ms: u64) {
         while let Some(StoredChunk { header, bytes }) = StoredChunk::take(&mut &*chunks) {
             let filter = &bytes[HEADER_BYTES..][..header.filter_bytes.into()];
-            let encoded = Header { first_offset: new_offset(header.first_offset), ..header }.to_disk(filter);
+            let timestamp_ms = header.timestamp_ms.saturating_add_unsigned(shift_ms);
+            let encoded =
+                Header { first_offset: new_offset(header.first_offset), timestamp_ms, ..header }.to_disk(filter);
             let length = bytes.len();
             chunks[..HEADER_BYTES].copy_from_slice(&encoded);
             chunks = &mut chunks[length..];

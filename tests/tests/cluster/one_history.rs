@@ -6,10 +6,13 @@ use std::process::Command;
 
 use amq_protocol::protocol::confirm;
 use tempfile::TempDir;
+use warrenmq_tests::clock::FakeClock;
 use warrenmq_tests::cluster::{Cluster, free_address};
 use warrenmq_tests::methods::queue_declare;
-use warrenmq_tests::mqtt::{self, Connect, Publish};
+use warrenmq_tests::mqtt::{self, Connect, Publish, number_property};
 use warrenmq_tests::{Node, Setup, Starting, Wire, With, eventually};
+
+use crate::clocks;
 
 fn fill(node: &Node, count: u64) {
     let mut c = Wire::open(node);
@@ -105,6 +108,28 @@ fn a_provisional_cluster_hands_over_its_data_and_rejoins() {
         let reader = Connect::clean("reader").login("operator", "established").to(&a);
         assert_eq!(reader.subscribed("status", 1).receive().payload, b"on");
     }
+}
+
+#[test]
+fn messages_keep_their_age_in_a_handover_from_a_slow_clock() {
+    let Some(clock) = FakeClock::new() else { return };
+    let (_directory, [mut a, mut b, mut c]) = joined_nodes(true);
+    [&mut a, &mut b, &mut c].into_iter().for_each(Node::kill);
+    fs::remove_dir_all(c.data_dir()).expect("the data directory exists");
+    let mut setup = c.setup().clone();
+    clock.install(&mut setup);
+    clock.set_error(-clocks::DAY_SECONDS);
+    let c = Node::start_as(setup);
+    clocks::fill(&c);
+    let expiring = Publish { properties: number_property(2, 3600), ..Publish::new("status", "on", 1).retained() };
+    Connect::clean("device").to(&c).publish(&expiring);
+    let returning = [&a, &b].map(|node| Starting::begin(node.setup().clone()));
+    let [a, _b] = returning.map(|node| node.end().unwrap_or_else(|refusal| panic!("{}", refusal.reason())));
+    eventually("the handover is complete", || c.log().contains("handed over the definitions and messages"));
+    assert_eq!(Connect::clean("reader").to(&a).subscribed("status", 1).receive().payload, b"on");
+    // Stream retention runs once per second.
+    clocks::await_expiry(&a, 1500);
+    clocks::check_stored(&a);
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::ops::Range;
 use anyhow::Context as _;
 use backup::QueueEntry;
 use backup::block::{BLOCK_BYTES, MESSAGE_HEADER_BYTES, Message};
+use backup::protocol::IfExists;
 use bytes::Bytes;
 use dead_letter::delayed_message::DelayedMessage;
 use durable::stamps::ttl_and_priority;
@@ -17,6 +18,12 @@ use topology::QueueRecord;
 const TTL_TOLERANCE_MS: u64 = 50;
 /// The most tracking records in a batch. Each has less than 512 bytes.
 const MAX_TRACKING_RECORDS: usize = BLOCK_BYTES / 512;
+
+/// What a handover adds to the timestamps that decide an expiry, so that messages keep their age. The clock of the provisional cluster
+/// may have been behind. Other restores add nothing.
+pub(super) fn handover_shift_ms(if_exists: IfExists, created_ms: u64) -> u64 {
+    if if_exists == IfExists::Merge { clock::latest_ms().saturating_sub(created_ms) } else { 0 }
+}
 
 /// A batch whose connection and number are not set yet.
 fn batch(enqueued_at_ms: u64, enqueues: Vec<Op>, buffer: Bytes) -> Batch {

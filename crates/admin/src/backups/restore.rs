@@ -53,6 +53,8 @@ struct Source {
     targets: Targets,
     created_ms: u64,
     is_import: bool,
+    /// See [`batches::handover_shift_ms`].
+    shift_ms: u64,
 }
 
 impl Admin {
@@ -167,7 +169,8 @@ impl Admin {
         let (sender, blocks) = mpsc::channel(MAX_QUEUED_BLOCKS);
         let (node, max_bytes) = (Arc::clone(&self.node), self.max_block_bytes());
         let (created_ms, is_import) = (plan.manifest.created_ms, plan.is_import);
-        let source = Source { targets, created_ms, is_import };
+        let shift_ms = batches::handover_shift_ms(plan.if_exists, created_ms);
+        let source = Source { targets, created_ms, is_import, shift_ms };
         let received = on_thread(move || receive(&node, reader, &source, max_bytes, &sender))?;
         let mut publisher = Publisher::new(&self.node, report.resume_from);
         let mut report = Report::default();
@@ -241,8 +244,9 @@ fn receive(
         for_each_item(&header, &payload, |_, _| {})?;
         let memory = node.shards().memory();
         let batches = if header.kind == Kind::Chunks {
-            if !entry.missing.is_empty() {
-                StoredChunk::renumber(&mut payload, |offset| entry.restored_offset(offset));
+            let shift_ms = if target.settings.stream.max_age_ms.is_some() { source.shift_ms } else { 0 };
+            if !entry.missing.is_empty() || shift_ms > 0 {
+                StoredChunk::rewrite(&mut payload, |offset| entry.restored_offset(offset), shift_ms);
             }
             payload.extend_from_slice(&Record::CHUNKS_TRAILER);
             vec![batches::of_chunks(target, memory.hold(payload))]

@@ -54,6 +54,10 @@ impl Admin {
     /// restore ends, so these messages could keep the memory alarm set, which would block the restore and all publishers.
     pub(super) async fn plan_retained(&mut self, manifest: &mut Manifest, if_exists: IfExists) -> Report {
         let (mut report, mut kept) = (Report::default(), 0);
+        let shift_ms = super::batches::handover_shift_ms(if_exists, manifest.created_ms);
+        for expires_at_ms in manifest.retained.iter_mut().filter_map(|message| message.expires_at_ms.as_mut()) {
+            *expires_at_ms = expires_at_ms.saturating_add(shift_ms);
+        }
         manifest.retained.retain(|message| {
             let action = self.retained_action(message, if_exists);
             kept += usize::from(action == Action::KeepCurrent);
