@@ -215,8 +215,21 @@ fn a_message_for_which_the_followers_have_no_room_does_not_block_its_shard() {
 
 #[test]
 fn a_returning_node_without_room_for_a_message_reports_that() {
+    reports_missing_space(TINY_LOG, |_| {});
+}
+
+#[test]
+fn a_node_without_room_for_its_catch_up_reports_that() {
+    reports_missing_space(&format!("{TINY_LOG}message_log.budget = 2MiB\n"), |cluster| {
+        // Compaction removes the large entry from the logs, so the node needs a snapshot.
+        fill_one(cluster.node(0), "stream", 0..6, large_body);
+        (0..2).for_each(|number| await_compaction(cluster.node(number)));
+    });
+}
+
+fn reports_missing_space(config: &str, before_return: impl FnOnce(&Cluster)) {
     let Some(disk) = SmallDisk::mount(12) else { return };
-    let mut cluster = Cluster::start_as(TINY_LOG, |number, setup| {
+    let mut cluster = Cluster::start_as(config, |number, setup| {
         if number == 2 {
             setup.data_dir = Some(disk.data_dir());
         }
@@ -224,11 +237,10 @@ fn a_returning_node_without_room_for_a_message_reports_that() {
     declare(cluster.node(0));
     cluster.stop(2);
     fill_one(cluster.node(0), "queue", 0..1, |_| "x".repeat(13 << 20));
+    before_return(&cluster);
     cluster.start_one(2);
-    let is_listed = || {
-        String::from_utf8_lossy(&cluster.node(2).ctl(&["problems"]).stdout)
-            .contains("has no disk space for a large message")
-    };
+    let is_listed =
+        || String::from_utf8_lossy(&cluster.node(2).ctl(&["problems"]).stdout).contains("has no disk space for");
     eventually("the problem is listed", is_listed);
     cluster.node(0).ctl_ok(&["purge_queue", "queue"]);
     eventually("the problem is cleared", || !is_listed());

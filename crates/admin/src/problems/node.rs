@@ -89,6 +89,17 @@ impl Admin {
                 ),
                 "Free disk space on that node, or consume the message".to_owned(),
             ));
+        } else if self.integrity().catch_up_lacks_space() {
+            problems.push(problem(
+                "no_space_for_catch_up",
+                Severity::Critical,
+                format!("Node {node} has no disk space for the messages that it has missed"),
+                format!(
+                    "Free disk space is {}. A replica cannot catch up, and cannot help to confirm messages",
+                    size(number("disk_free"))
+                ),
+                "Free disk space on that node, or consume the queued messages".to_owned(),
+            ));
         }
         if alarms.contains(&"frozen disk") {
             problems.push(problem(

@@ -108,7 +108,9 @@ impl CatchUp {
     /// Runs until the snapshot is handed to Raft, or is no longer wanted.
     pub(crate) async fn run(mut self) {
         while self.is_wanted() {
-            match self.attempt().await {
+            let result = self.attempt().await;
+            self.context.integrity().set_lacks_space(self.shard_id, result.as_ref().is_err_and(StorageError::is_full));
+            match result {
                 Ok(true) => {
                     let (shard, received_bytes) = (self.shard_id.0, self.received_bytes);
                     tracing::info!(shard, received_bytes, "catch-up has fetched all missing data");
@@ -122,6 +124,7 @@ impl CatchUp {
             }
         }
         self.context.integrity().set_remaining(self.shard_id, None);
+        self.context.integrity().set_lacks_space(self.shard_id, false);
     }
 
     fn is_wanted(&self) -> bool {

@@ -1,6 +1,6 @@
 //! The shared state of scrubbing, repair and catch-up: the known corruption, the limits and the counters.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -96,6 +96,8 @@ struct State {
     counts: IntegrityCounts,
     /// The estimated remaining bytes of each shard that is catching up.
     remaining: BTreeMap<ShardId, u64>,
+    /// The shards whose catch-up has no disk space for its data.
+    without_space: BTreeSet<ShardId>,
 }
 
 /// The state of scrubbing, repair and catch-up on this node.
@@ -154,6 +156,20 @@ impl Integrity {
     /// An estimate of the bytes that catch-up still has to fetch. `None` if no shard is catching up.
     pub fn catch_up_remaining_bytes(&self) -> Option<u64> {
         self.state.lock().remaining.values().copied().reduce(u64::saturating_add)
+    }
+
+    /// Whether the catch-up of any shard has no disk space for its data.
+    pub fn catch_up_lacks_space(&self) -> bool {
+        !self.state.lock().without_space.is_empty()
+    }
+
+    pub(crate) fn set_lacks_space(&self, shard_id: ShardId, lacks_space: bool) {
+        let shards = &mut self.state.lock().without_space;
+        if lacks_space {
+            shards.insert(shard_id)
+        } else {
+            shards.remove(&shard_id)
+        };
     }
 
     /// Records corruption, and has it repaired. Repeated reports have no effect.
