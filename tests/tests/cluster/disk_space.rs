@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use amq_protocol::protocol::{AMQPClass, BasicProperties, basic, confirm};
+use amq_protocol::protocol::{AMQPClass, BasicProperties, basic, confirm, tx};
 use amq_protocol::types::AMQPValue;
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::disk::SmallDisk;
@@ -260,4 +260,30 @@ fn a_compaction_without_space_is_not_a_read_failure() {
     let is_unreadable = || node.log().contains("temporarily unreadable");
     eventually("compaction fails", || is_unreadable() || node.log().contains("cannot copy messages during compaction"));
     assert!(!is_unreadable(), "{}", node.log());
+}
+
+#[test]
+fn a_purge_overtakes_entries_that_the_logs_of_a_majority_refuse() {
+    let (Some(first), Some(second)) = (SmallDisk::mount(40), SmallDisk::mount(40)) else { return };
+    let config = "message_log.file_size = 4MiB\nmessage_log.direct_io = false\ndisk_free_limit.absolute = 1MB\n";
+    let cluster = Cluster::start_as(config, |number, setup| {
+        if let Some(disk) = [None, Some(&first), Some(&second)][number] {
+            setup.data_dir = Some(disk.data_dir());
+        }
+    });
+    Wire::open(cluster.node(0)).call(queue_declare("queue").with(|m| m.durable = true));
+    fill_one(cluster.node(0), "queue", 0..30, large_body);
+    // The commits put all messages in flight before a node reports its full log.
+    let mut publishers = [(); 16].map(|()| Wire::open(cluster.node(0)));
+    for c in &mut publishers {
+        c.call(tx::Select::default());
+        c.publish("", "queue", vec![0; 900_000]).call(qos(0));
+    }
+    [&first, &second].into_iter().for_each(|disk| disk.fill(1_500_000));
+    publishers.iter_mut().for_each(|c| _ = c.send(tx::Commit {}));
+    let is_full = |number: usize| cluster.node(number).log().contains("write-ahead log cannot grow");
+    eventually("the logs of both followers are full", || is_full(1) && is_full(2));
+    cluster.node(1).ctl_ok(&["purge_queue", "queue", "--timeout", "30"]);
+    [&first, &second].into_iter().for_each(SmallDisk::empty);
+    publishers.iter_mut().for_each(|c| _ = c.expect::<tx::CommitOk>());
 }

@@ -72,6 +72,8 @@ impl Group {
             return self.fail(Fault::Disk(error), out);
         }
         self.writes.retry(&log);
+        let has_leader = self.leader().is_some();
+        self.stall.abstains_until.take_if(|until| has_leader || *until <= now);
         if self.is_leader() || self.may_campaign() {
             self.raft.tick();
         }
@@ -114,7 +116,8 @@ impl Group {
     /// Whether it is safe to campaign. A sole voter wins at once, which `raft` allows only if its whole log is on disk.
     /// A campaign also searches the log for configuration changes, which fails while a snapshot replaces the log.
     fn may_campaign(&self) -> bool {
-        !(self.writes.has_snapshot() || self.is_sole_voter() && self.writes.has_entries())
+        self.stall.abstains_until.is_none()
+            && !(self.writes.has_snapshot() || self.is_sole_voter() && self.writes.has_entries())
     }
 
     /// When [`Group::poll`] is due.

@@ -175,6 +175,7 @@ pub(crate) struct Group {
     /// Where the terms began that were elected while a member was absent, oldest first.
     term_starts: Vec<TermStart>,
     catch_up: CatchUp,
+    stall: withdrawal::Stall,
     /// The group needs a turn.
     dirty: bool,
     /// The group has emitted [`Event::Failed`], and no longer takes part in Raft.

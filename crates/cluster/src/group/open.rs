@@ -171,6 +171,7 @@ impl Group {
             superseded: super::superseded::Superseded::default(),
             term_starts: Vec::new(),
             catch_up: super::CatchUp::Unknown,
+            stall: super::withdrawal::Stall::default(),
             dirty: true,
             failed: false,
         };

@@ -3,19 +3,57 @@
 //! The member reopens its group from the disk. For Raft, this equals a restart: no message has acknowledged the discarded writes.
 //! A sole member is elected again, and its application proposes removals first. A follower receives the entries again, or a snapshot once
 //! the leader has compacted them.
+//!
+//! If the logs of a majority are full, the leader cannot commit those entries. It steps down, and lets a voter with a shorter log win
+//! the election. That replaces the entries.
 
 use std::time::Duration;
 
 use super::{Group, GroupStart, writes::Writes};
-use crate::error::ClusterError;
+use crate::{error::ClusterError, member::MemberId};
+use raft::INVALID_ID;
 use storage::{Admission, Index};
 
 /// A sole member keeps fewer refused bytes than this, because they fit into the log's reserve.
 const MIN_DISCARDED_BYTES: usize = 64 * 1024;
 /// How long a follower retries a refused write. This limits how often its leader sends the same entries.
 const FOLLOWER_RETRY_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a leader commits nothing before it steps down because of full logs. Compaction can make room meanwhile.
+const STALLED_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long it then does not campaign, beyond the time that its followers need to discard their writes.
+const ABSTAINED_ELECTION_TIMEOUTS: u32 = 4;
+
+/// The state of a member whose entries may not fit into the logs of a majority.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Stall {
+    /// The commit index of a leader with uncommitted entries, and since when it has not changed.
+    commit: Option<(u64, Duration)>,
+    /// The member does not campaign before this time, unless another leader has been elected.
+    pub(super) abstains_until: Option<Duration>,
+}
 
 impl Group {
+    /// Steps down if full logs keep this leader from committing, and the `connected` voters can elect another one.
+    pub(crate) fn step_down_if_stalled(&mut self, full: &[MemberId], connected: &[MemberId], now: Duration) {
+        let committed = self.committed();
+        let since = self.stall.commit.filter(|(index, _)| *index == committed).map_or(now, |(_, since)| since);
+        self.stall.commit = (self.is_leader() && committed < self.last()).then_some((committed, since));
+        if self.stall.commit.is_none()
+            || now < since + STALLED_COMMIT_TIMEOUT
+            || self.transferring
+            || self.configuration().quorum(|voter| !full.contains(&voter))
+            || !self.configuration().quorum(|voter| connected.contains(&voter))
+        {
+            return;
+        }
+        tracing::warn!(group = %self.id, "the write-ahead logs of a majority are full; stepping down to discard uncommitted entries");
+        let abstains_for = FOLLOWER_RETRY_TIMEOUT + self.config.election_timeout() * ABSTAINED_ELECTION_TIMEOUTS;
+        self.stall = Stall { commit: None, abstains_until: Some(now + abstains_for) };
+        let term = self.term();
+        self.raft.raft.become_follower(term, INVALID_ID);
+        self.after_raft();
+    }
+
     /// Returns the member without the writes that the log has refused, or `None` if it must keep retrying them.
     ///
     /// # Errors
@@ -40,6 +78,7 @@ impl Group {
             reopened.reported_leader = self.reported_leader;
             reopened.assigned_leader = self.assigned_leader;
             reopened.inherited = self.inherited;
+            reopened.stall = self.stall;
             reopened.first_election = self.first_election.take();
             reopened.superseded = std::mem::take(&mut self.superseded);
             reopened.term_starts = std::mem::take(&mut self.term_starts);
@@ -59,7 +98,8 @@ impl Group {
     }
 
     fn is_stalled_follower(&self, now: Duration) -> bool {
-        let is_following = !self.failed && !self.leading && self.leader().is_some_and(|leader| leader != self.me);
+        // It needs no leader, because its vote would be queued behind the refused writes.
+        let is_following = !self.failed && !self.leading && !self.is_leader() && !self.is_sole_voter();
         // The application already relies on a pending membership change or snapshot.
         let may_discard =
             self.configuration_write.is_none() && !self.writes.has_snapshot() && self.raft.snap().is_none();

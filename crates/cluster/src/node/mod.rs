@@ -446,6 +446,14 @@ impl Node {
         Ok(())
     }
 
+    /// Lets a leader step down if the logs of a majority have no room for its entries. `full` has the members with a full log, and
+    /// `connected` has the peers that are up. Call it periodically while any log is full.
+    pub fn step_down_if_stalled(&mut self, id: GroupId, full: &[MemberId], connected: &[MemberId], now: Duration) {
+        if let Some(group) = self.group_mut(id) {
+            group.step_down_if_stalled(full, connected, now);
+        }
+    }
+
     /// Passes the result of a [`Fetch`] to its group. An error other than `Gone` stops the group.
     pub fn fetched(&mut self, group: GroupId, from: Index, entries: Result<Vec<StoredEntry>, StorageError>) {
         self.with_group(group, |group, out| match entries {

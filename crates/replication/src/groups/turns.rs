@@ -34,6 +34,18 @@ impl Groups {
         Some(result)
     }
 
+    /// Lets shard leaders step down if the logs of a majority have no room for their entries. `alarm` is the bit by which a peer reports
+    /// a full log. Call it periodically while any log is full.
+    pub fn watch_full_logs(&self, is_own_full: bool, alarm: u8) {
+        let peers = self.peers.list();
+        let up = || peers.iter().filter(|peer| peer.is_up);
+        let full = up().filter(|peer| peer.alarms & alarm != 0).map(|peer| peer.member);
+        let full: Vec<MemberId> = full.chain(is_own_full.then_some(self.peers.me())).collect();
+        let connected: Vec<MemberId> = up().map(|peer| peer.member).collect();
+        let shards: Vec<GroupId> = self.ids().filter(|group| *group != METADATA).collect();
+        self.with_node(|node, now| shards.iter().for_each(|id| node.step_down_if_stalled(*id, &full, &connected, now)));
+    }
+
     /// Calls one group and runs its turn, concurrently with other groups.
     pub(super) fn with_group<R>(
         &self,
