@@ -6,16 +6,17 @@ use amqp::FieldTable;
 use cluster::{ConfigurationChange, MemberChange};
 use durable::METADATA;
 use durable::moving::{Files, Guard};
-use inboxes::{LeaderInput, MetadataInput, ReplicaInput, Request, ShardInput};
+use inboxes::{Event, LeaderInput, MetadataInput, ReplicaInput, Request, ShardInput};
 use metadata::{Change, ClusterOp, DeclareQueue};
-use queue::{Batch, Op, Outcome, QueueId};
+use queue::{Batch, Op, Outcome, QueueId, Targets};
 use runtime::simulated;
 use storage::FileNumber;
 use topology::ShardId;
 
 use crate::replicas;
-use crate::scenario::Scenario;
+use crate::scenario::{STREAM, Scenario};
 use crate::scripts::{FIRST_QUEUE, Round, Step};
+use crate::shard_client::ShardClient;
 use crate::trials::group_of;
 use crate::world::Process;
 
@@ -233,5 +234,34 @@ fn a_leadership_transfer_during_a_membership_change_needs_no_election_timeout() 
         let started = scenario.world.now;
         scenario.move_leader(group, next);
         assert!(scenario.world.now < started + 200, "the transfer timed out");
+    }
+}
+
+/// Every replica rejects the chunks when it applies their entry. The leader can be replaced before it has applied the entry itself.
+#[test]
+fn restored_chunks_that_a_stream_rejects_are_not_confirmed_by_the_next_leader() {
+    const PARTITION_MS: u64 = 3000;
+    /// One byte that is no chunk, and the trailer of restored chunks.
+    const RECORD: &[u8] = &[0, 3];
+    for partition_after_ms in (0..COMMIT_MS).step_by(2) {
+        let (mut scenario, _) = Scenario::with_one_queue(3);
+        let stream = scenario.declare(STREAM, false);
+        scenario.pass(500);
+        let [leader, ..] = scenario.roles(stream);
+        let mut client = ShardClient::new(&scenario.world, leader);
+        client.staging.enqueue_own(stream.shard, Targets::One(stream.id), RECORD.into(), 0, 1, 1);
+        client.flush(&scenario.world);
+        scenario.pass(partition_after_ms);
+        let until = scenario.world.now + PARTITION_MS;
+        for other in (0..3).filter(|&other| other != leader) {
+            scenario.world.blocked_until[leader][other] = until;
+            scenario.world.blocked_until[other][leader] = until;
+        }
+        let mut events = Vec::new();
+        scenario.until(4 * PARTITION_MS, "the batch is not done", |_| {
+            events.extend(client.take_events());
+            events.iter().any(|event| matches!(event, Event::BatchDone { .. }))
+        });
+        assert!(matches!(events[0], Event::Rejected { .. }), "after {partition_after_ms} ms: {events:?}");
     }
 }
