@@ -18,7 +18,7 @@ use storage::{Admission, Index};
 const MIN_DISCARDED_BYTES: usize = 64 * 1024;
 /// How long a follower retries a refused write. This limits how often its leader sends the same entries.
 const FOLLOWER_RETRY_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a leader commits nothing before it steps down because of full logs. Compaction can make room meanwhile.
+/// How long an entry stays uncommitted before its leader steps down because of full logs. Compaction can make room meanwhile.
 const STALLED_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long it then does not campaign, beyond the time that its followers need to discard their writes.
 const ABSTAINED_ELECTION_TIMEOUTS: u32 = 4;
@@ -26,8 +26,8 @@ const ABSTAINED_ELECTION_TIMEOUTS: u32 = 4;
 /// The state of a member whose entries may not fit into the logs of a majority.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Stall {
-    /// The commit index of a leader with uncommitted entries, and since when it has not changed.
-    commit: Option<(u64, Duration)>,
+    /// An uncommitted entry of this leader, and when it was the last one.
+    awaited: Option<(u64, Duration)>,
     /// The member does not campaign before this time, unless another leader has been elected.
     pub(super) abstains_until: Option<Duration>,
 }
@@ -35,11 +35,11 @@ pub(super) struct Stall {
 impl Group {
     /// Steps down if full logs keep this leader from committing, and the `connected` voters can elect another one.
     pub(crate) fn step_down_if_stalled(&mut self, full: &[MemberId], connected: &[MemberId], now: Duration) {
-        let committed = self.committed();
-        let since = self.stall.commit.filter(|(index, _)| *index == committed).map_or(now, |(_, since)| since);
-        self.stall.commit = (self.is_leader() && committed < self.last()).then_some((committed, since));
-        if self.stall.commit.is_none()
-            || now < since + STALLED_COMMIT_TIMEOUT
+        let (committed, last) = (self.committed(), self.last());
+        // A few entries can still be committed through the log's reserve, so progress alone proves nothing.
+        let awaited = self.stall.awaited.filter(|(index, _)| *index > committed).unwrap_or((last, now));
+        self.stall.awaited = (self.is_leader() && committed < last).then_some(awaited);
+        if self.stall.awaited.is_none_or(|(_, since)| now < since + STALLED_COMMIT_TIMEOUT)
             || self.transferring
             || self.configuration().quorum(|voter| !full.contains(&voter))
             || !self.configuration().quorum(|voter| connected.contains(&voter))
@@ -48,7 +48,7 @@ impl Group {
         }
         tracing::warn!(group = %self.id, "the write-ahead logs of a majority are full; stepping down to discard uncommitted entries");
         let abstains_for = FOLLOWER_RETRY_TIMEOUT + self.config.election_timeout() * ABSTAINED_ELECTION_TIMEOUTS;
-        self.stall = Stall { commit: None, abstains_until: Some(now + abstains_for) };
+        self.stall = Stall { awaited: None, abstains_until: Some(now + abstains_for) };
         let term = self.term();
         self.raft.raft.become_follower(term, INVALID_ID);
         self.after_raft();
