@@ -180,6 +180,7 @@ pub(crate) struct Group {
     catch_up: CatchUp,
     /// The later epoch that has stopped this member. It then takes no part in Raft.
     fenced_by: Option<u64>,
+    stall: withdrawal::Stall,
     /// The group needs a turn.
     dirty: bool,
     /// The group has emitted [`Event::Failed`], and no longer takes part in Raft.

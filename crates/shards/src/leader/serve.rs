@@ -13,9 +13,9 @@ use super::entry_builder::is_unawaited;
 use super::filters::{self, has_enqueue};
 use super::{Context, Environment, Leader};
 
-/// The consumer number in a settlement for no queue that makes its batch wait for the messages that a full log holds back. A leader of
-/// an earlier release ignores it.
-pub const AWAITS_BLOCKED_MESSAGES: u32 = u32::MAX;
+/// The consumer number in a settlement for no queue that makes its batch wait for the messages that a full log holds back. Only
+/// nodes of an earlier release send it, before they confirm a duplicate.
+pub(super) const AWAITS_BLOCKED_MESSAGES: u32 = u32::MAX;
 
 impl Leader {
     /// `from` is `None` for a batch of this node. `is_repeated` means that this leader has accepted the batch before.
@@ -65,7 +65,7 @@ impl Leader {
         has_messages = has_messages && self.accepts_messages(from, id, &mut batch, is_repeated, cx);
         // Messages stay out of a full log, so that the removals which free space are not queued behind them.
         let is_blocked = if has_messages {
-            self.batches.has_blocked() || cx.env.is_log_full()
+            self.batches.has_blocked() || cx.env.blocks_messages()
         } else {
             // A batch that was done or logged before already follows all earlier messages of its node.
             awaits_blocked && self.batches.has_blocked() && !is_repeated && !has_enqueue(&batch)
@@ -128,9 +128,9 @@ impl Leader {
         self.proposals.add_messages(id, batch, delivers_early, &cx.env)
     }
 
-    /// Adds the blocked messages to entries, if all logs have room again.
+    /// Adds the blocked messages to entries, if nothing blocks them any more.
     pub(super) fn log_blocked(&mut self, cx: &mut Context<'_, impl Environment>) {
-        if !self.batches.has_blocked() || cx.env.is_log_full() {
+        if !self.batches.has_blocked() || cx.env.blocks_messages() {
             return;
         }
         let mut entries = FxHashMap::default();
