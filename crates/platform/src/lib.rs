@@ -95,6 +95,14 @@ mod tests {
                 use crate::$system::*;
 
                 #[test]
+                fn a_directory_and_its_file_are_on_one_mount() {
+                    let file = tempfile::NamedTempFile::new().unwrap();
+                    let mount = mount_id(file.path());
+                    assert!(mount.is_some() && mount == mount_id(file.path().parent().unwrap()));
+                    assert_eq!(mount_id(&file.path().join("missing")), None);
+                }
+
+                #[test]
                 fn a_header_and_a_file_range_arrive_in_order() {
                     let contents: Vec<u8> = (0..200_000_u32).map(|number| (number % 251) as u8).collect();
                     let mut file = tempfile::tempfile().unwrap();

@@ -99,7 +99,7 @@ fn a_paused_upload_moves_to_disk_and_arrives_intact() {
     eventually("the first part is on disk", || node.spilled_bytes() > body.len() as u64 / 4);
     client.send(parts.next().expect("the second part"));
     eventually("the second part is on disk", || node.spilled_bytes() > body.len() as u64 / 2);
-    parts.for_each(|part| _ = client.send(part));
+    parts.for_each(|part| client.send(part));
     client.expect(kind::PUBACK);
     assert!(subscriber.texts(1) == [format!("t {body}")]);
 }

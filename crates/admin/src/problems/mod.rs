@@ -195,7 +195,9 @@ impl Admin {
         problems.extend(self.problems_of_shards());
         for node in &nodes {
             if !node.is_running {
-                problems.push(node_down(node, has_quorum));
+                // No client depends on a standby.
+                let severity = if node.is_standby { Severity::Warning } else { Severity::Critical };
+                problems.push(Problem { severity, ..node_down(&node.name, has_quorum) });
             } else if progress.has_all_data(node.member) == Some(false) {
                 problems.push(replication_lag(&node.name, progress.lag(node.member, true)));
             }
@@ -253,16 +255,14 @@ fn rank(problem: &Value) -> [usize; 2] {
     [position(&ROOT_CAUSES, "kind"), position(&severities, "severity")]
 }
 
-fn node_down(member: &replication::ClusterNode, has_quorum: bool) -> Problem {
-    let node = &*member.name;
+fn node_down(node: &str, has_quorum: bool) -> Problem {
     let mut next_step = "Start the node, or check the network".to_owned();
     if has_quorum {
         next_step += &format!(". If it is permanently lost: rabbitmqctl forget_cluster_node {}", quoted(node));
     }
     Problem {
         kind: "node_down",
-        // No client depends on a standby.
-        severity: if member.is_standby { Severity::Warning } else { Severity::Critical },
+        severity: Severity::Critical,
         object: ("node", None, node.to_owned()),
         title: format!("Node {node} is down"),
         cause: "The node is stopped, or a network partition separates it from this node".to_owned(),

@@ -65,7 +65,7 @@ pub(super) fn choose(
         fallbacks.push(fallback);
     }
     // One replica per round, so that each choice sees the effect of the earlier ones on all shards.
-    while shards.iter_mut().fold(false, |changed, shard| targets.approach_factor(shard, factor) || changed) {}
+    while shards.iter_mut().map(|shard| usize::from(targets.approach_factor(shard, factor))).sum::<usize>() > 0 {}
     shards.iter_mut().for_each(|shard| while targets.improve_zones(shard) {});
     for class in [1, 0] {
         while targets.improve_balance(shards, class) {}
