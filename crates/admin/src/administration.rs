@@ -10,6 +10,7 @@ use tls::TlsAcceptor;
 
 use crate::Row;
 use crate::actions::MessageActions;
+use crate::backups::BackupSessions;
 use crate::elsewhere::Orders;
 use crate::host_names::HostNames;
 use crate::order_origin::AwaitedOrders;
@@ -40,6 +41,8 @@ pub struct Administration {
     pub(crate) host_names: HostNames,
     /// Held by the backup or restore that is running.
     pub(crate) transfer: tokio::sync::Mutex<()>,
+    /// This node's parts of the backups that other nodes coordinate.
+    pub(crate) backup_sessions: BackupSessions,
 }
 
 impl Administration {
@@ -58,6 +61,7 @@ impl Administration {
             facts: parking_lot::Mutex::default(),
             host_names: HostNames::new(),
             transfer: tokio::sync::Mutex::new(()),
+            backup_sessions: BackupSessions::default(),
         }
     }
 

@@ -356,7 +356,7 @@ pub(crate) fn page_to_json(page: &Page) -> Value {
         ])
     };
     let messages: Vec<Value> = page.messages.iter().map(message).collect();
-    json!({"messages": messages, "next": page.next, "examined": page.examined, "end": page.end})
+    json!({"messages": messages, "next": page.next, "examined": page.examined, "end": page.end, "compressed": page.compressed})
 }
 
 pub(crate) fn page_from_json(page: &Value) -> Option<Page> {
@@ -382,7 +382,7 @@ pub(crate) fn page_from_json(page: &Value) -> Option<Page> {
         next: number("next"),
         examined: number("examined")?,
         end: number("end")?,
-        compressed: 0,
+        compressed: number("compressed").unwrap_or(0),
     })
 }
 

@@ -1,4 +1,4 @@
-//! Browsing a stream: a page of its messages from any offset or time on. Every node has all streams, so its own copy is read, beside all who consume from it.
+//! Browsing a stream: a page of its messages from any offset or time on. A node without a replica asks one that has it.
 
 use std::sync::Arc;
 
@@ -8,27 +8,29 @@ use stream::{ChunkRef, Entries, Entry, OffsetSpec, ReadError, Stream};
 use tokio::time::Instant;
 use topology::{QueueKind, QueueRecord};
 
-use crate::browse::{Browse, Found, MAX_EXAMINED, MAX_PAGE_BYTES, MAX_PAGE_MESSAGES, PAGE_PATIENCE, PAGES, Page};
+use crate::browse::{
+    Browse, Found, MAX_EXAMINED, MAX_PAGE_BYTES, MAX_PAGE_MESSAGES, PAGE_PATIENCE, PAGES, Page, page_from_json,
+};
+use crate::remote_streams::StreamQuery;
 use crate::{Admin, AdminError};
 
 impl Admin {
-    /// The offsets that a stream has on this node: that of its oldest message, and the one that the next message gets. `None`: it is no stream.
+    /// The offsets of a stream's oldest message and of its next one. Returns `None` for a queue.
     ///
     /// # Errors
-    /// Virtual host or queue are not there.
-    pub fn stream_offsets(&self, vhost: &str, name: &str) -> Result<Option<(u64, u64)>, AdminError> {
+    /// The virtual host or the queue does not exist, or no replica responds.
+    pub async fn stream_offsets(&self, vhost: &str, name: &str) -> Result<Option<(u64, u64)>, AdminError> {
         let record = self.find_queue(vhost, name)?;
         if record.kind != QueueKind::Stream {
             return Ok(None);
         }
-        self.require_replica(&record)?;
-        let status = self.node.shards().stream(&record).status();
+        let status = self.stream_status(&record).await?;
         Ok(Some((status.first_offset, status.next_offset)))
     }
 
     /// Checks that this node can read a stream from its own disk.
     pub(crate) fn require_replica(&self, record: &QueueRecord) -> Result<(), AdminError> {
-        if self.node.shards().table().is_stored_locally(record.location) {
+        if !self.node.shards().is_remote_stream(record) {
             return Ok(());
         }
         Err(AdminError::Unavailable(format!("stream '{}' has no replica on this node; use another node", record.name)))
@@ -36,7 +38,15 @@ impl Admin {
 
     /// A page of a stream's messages: sequences are offsets. One that may only be so old begins where that is, without a look at what is before.
     pub(crate) async fn browse_stream(&self, record: &QueueRecord, browse: &Browse) -> Result<Page, AdminError> {
-        self.require_replica(record)?;
+        if self.node.shards().is_remote_stream(record) {
+            let Browse { from, count, payload_bytes, .. } = *browse;
+            let query = StreamQuery::Browse { from, count, payload_bytes, filter: browse.filter.to_json() };
+            return self.ask_replica(record, query, |page| page_from_json(&page)).await;
+        }
+        self.browse_local_stream(record, browse).await
+    }
+
+    pub(crate) async fn browse_local_stream(&self, record: &QueueRecord, browse: &Browse) -> Result<Page, AdminError> {
         let _place = PAGES.acquire().await.expect("the semaphore is never closed");
         let (stream, name, browse) = (self.node.shards().stream(record), Arc::clone(&record.name), browse.clone());
         let reading = tokio::task::spawn_blocking(move || Walk::through(&stream, &name, &browse));

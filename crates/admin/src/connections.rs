@@ -308,11 +308,15 @@ impl Admin {
             }
         }
         let active = self.single_active(consumers.iter().map(|(_, record, _)| record)).await?;
+        let mut records: Vec<_> = consumers.iter().map(|(_, record, _)| Arc::clone(record)).collect();
+        records.sort_unstable_by_key(|record| record.id);
+        records.dedup_by_key(|record| record.id);
+        let streams = self.node.shards().context().stream_statuses(&records).await;
         let rows = consumers.iter().filter_map(|&(handle, ref record, consumer)| {
             let id = ConsumerId { connection: handle.id.0, local: consumer.local };
             let info = handle.info.get()?;
             let position = consumer.next_offset.map(|next| {
-                let end = self.node.shards().stream_status(record.id).map_or(next, |status| status.next_offset);
+                let end = streams.get(&record.id).map_or(next, |status| status.next_offset);
                 StreamPosition { offset: next.checked_sub(1), offset_lag: end.saturating_sub(next) }
             });
             Some(Consumer {

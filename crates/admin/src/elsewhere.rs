@@ -215,6 +215,9 @@ impl Admin {
             Request::RestartStream { vhost, stream } => self.restart_own_stream(&vhost, &stream).is_ok().into(),
             Request::StreamCopy { vhost, stream } => self.answer_stream_copy(&vhost, &stream).into(),
             Request::StreamWork { of } => self.own_stream_work(of).await.into(),
+            Request::ReadStream { stream, query } => self.answer_stream_query(stream, query).await.unwrap_or_default(),
+            // Its response is not JSON, so `answer_others` handles it.
+            Request::Backup(_) => Value::Null,
             Request::StreamEndpoint => self.shared.streaming.answer_about_stream_endpoint(),
             Request::StreamConsumers(request) => self.shared.streaming.answer_about_consumers(&request),
             Request::Usage(request) => self.node.quotas().answer_about_usage(&request),
@@ -237,6 +240,12 @@ pub async fn answer_others(shared: Arc<Administration>, mut questions: mpsc::Rec
         let (shared, order_permits) = (Arc::clone(&shared), Arc::clone(&order_permits));
         tokio::spawn(async move {
             let request = serde_json::from_slice(question.request.body()).ok();
+            if let Some(Request::Backup(request)) = request {
+                // A step can wait for a read barrier. Each coordinating node has at most two requests in flight.
+                drop(permit);
+                let response = Admin::new(&shared).answer_backup(request).await;
+                return shared.node.peers().respond(&question, response).await;
+            }
             if matches!(request, Some(Request::Order(_))) {
                 permit = order_permits.try_acquire_owned().ok();
             }

@@ -42,6 +42,7 @@ mod problems;
 mod progress;
 mod queue_list;
 mod queues;
+mod remote_streams;
 mod request;
 mod rights;
 mod search;

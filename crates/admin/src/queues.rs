@@ -162,9 +162,9 @@ impl Admin {
         if fields.iter().any(|field| SURVEYED.contains(field)) {
             return Ok(self.rows_of(&records, fields).await);
         }
-        let places = self.places();
+        let (streams, places) = (self.stream_fields(&records, fields).await, self.places());
         if !fields.iter().any(|field| COUNTED.contains(field)) {
-            return Ok(records.iter().map(|record| self.queue_row(record, None, fields, &places)).collect());
+            return Ok(records.iter().map(|record| self.queue_row(record, None, fields, &places, &streams)).collect());
         }
         // A queue without a quorum is listed with unknown counts.
         let reachable: Vec<_> =
@@ -177,7 +177,7 @@ impl Admin {
             } else {
                 None
             };
-            Some(self.queue_row(record, counts, fields, &current))
+            Some(self.queue_row(record, counts, fields, &current, &streams))
         });
         Ok(rows.collect())
     }
@@ -193,11 +193,11 @@ impl Admin {
         let figures = self.figures_of(records).await;
         let missed: Vec<_> = records.iter().filter(|record| !figures.contains_key(&record.id)).cloned().collect();
         let counts = self.retry_counts(missed).await;
-        let places = self.places();
+        let (streams, places) = (self.stream_fields(records, fields).await, self.places());
         let row = |record: &Arc<QueueRecord>| {
             let figures = figures.get(&record.id);
             let counts = figures.map(|figures| figures.counts).or_else(|| counts.get(&record.id).copied().flatten());
-            let mut row = self.queue_row(record, counts, fields, &places);
+            let mut row = self.queue_row(record, counts, fields, &places, &streams);
             if let Some(figures) = figures {
                 add_figures(record, figures, &mut row);
             }
@@ -265,9 +265,10 @@ impl Admin {
             (self.node.shards().slot(record), move |token: Token| Op::Count { queue, token })
         };
         let replies = self.link.ask(records.iter().map(question)).await;
+        let streams = self.node.shards().context().stream_statuses(records).await;
         let count = |(reply, record): (Option<Reply>, &Arc<QueueRecord>)| match reply {
             Some(Reply::Counts(counts)) => {
-                let stream = self.node.shards().stream_status(record.id);
+                let stream = streams.get(&record.id);
                 Ok(Some(Counts { ready: stream.map_or(counts.ready, |stream| stream.messages), ..counts }))
             }
             Some(_) => Ok(None),
@@ -276,22 +277,42 @@ impl Admin {
         replies.into_iter().zip(records).map(count).collect()
     }
 
-    fn queue_row(&self, record: &QueueRecord, counts: Option<Counts>, fields: &[&str], places: &[Place]) -> Row {
+    /// The status of the streams among these queues, if one of the fields needs it.
+    async fn stream_fields(&self, records: &[Arc<QueueRecord>], fields: &[&str]) -> FxHashMap<QueueId, Status> {
+        let is_needed = fields.iter().any(|field| matches!(*field, "segments" | "committed_offset"));
+        self.node.shards().context().stream_statuses(if is_needed { records } else { &[] }).await
+    }
+
+    fn queue_row(
+        &self,
+        record: &QueueRecord,
+        counts: Option<Counts>,
+        fields: &[&str],
+        places: &[Place],
+        streams: &FxHashMap<QueueId, Status>,
+    ) -> Row {
+        let stream = streams.get(&record.id).copied();
         let nowhere = Place::default();
         let place = places.get(self.node.shards().slot(record).index()).unwrap_or(&nowhere);
-        let fields = fields.iter().map(|field| ((*field).to_owned(), self.queue_field(record, counts, field, place)));
+        let fields =
+            fields.iter().map(|field| ((*field).to_owned(), self.queue_field(record, counts, stream, field, place)));
         fields.collect()
     }
 
-    fn queue_field(&self, record: &QueueRecord, counts: Option<Counts>, field: &str, place: &Place) -> Value {
+    fn queue_field(
+        &self,
+        record: &QueueRecord,
+        counts: Option<Counts>,
+        stream: Option<Status>,
+        field: &str,
+        place: &Place,
+    ) -> Value {
         let node = place.leader.as_deref().unwrap_or_default();
         let policy = |policy: &Option<Arc<topology::policy::Policy>>| {
             policy.as_ref().map_or(Value::Null, |policy| policy.name().into())
         };
         let counted = |count: fn(Counts) -> u64| counts.map_or(Value::Null, |counts| count(counts).into());
-        let of_stream = |number: fn(Status) -> Option<u64>| {
-            self.node.shards().stream_status(record.id).and_then(number).map_or(Value::Null, Into::into)
-        };
+        let of_stream = |number: fn(Status) -> Option<u64>| stream.and_then(number).map_or(Value::Null, Into::into);
         // RabbitMQ lists the exclusive queues of MQTT sessions as durable, and has a type of its own for those of QoS 0.
         let is_of_mqtt = record.exclusive_owner.is_some() && record.name.starts_with(metadata::mqtt::QUEUE_PREFIX);
         match field {

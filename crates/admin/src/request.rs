@@ -41,6 +41,8 @@ pub(crate) enum Request {
     StreamCopy { vhost: String, stream: String },
     StreamWork { of: StreamClients },
     StreamEndpoint,
+    ReadStream { stream: u64, query: crate::remote_streams::StreamQuery },
+    Backup(crate::backups::BackupRequest),
     OrderAwaited { id: String },
     // The crates that send the following requests define their fields.
     StreamConsumers(Value),

@@ -1,4 +1,4 @@
-//! What is in a stream, page by page. Every node has a copy of it, so nobody else is asked, and who publishes or reads does not notice.
+//! Exports the messages of a stream page by page. A node without a replica asks one that has it.
 
 use std::sync::Arc;
 
@@ -7,13 +7,15 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use queue::Message;
 use runtime::background;
+use serde::{Deserialize, Serialize};
 use shards::convert::{OFFSET, take};
 use shards::split_envelope;
 use stream::{Batch, ChunkRef, Entries, Entry, ReadError, Stream};
 use tokio::sync::oneshot;
-use topology::{QueueKind, values};
+use topology::{QueueKind, QueueRecord, values};
 
 use crate::queues::no_queue;
+use crate::remote_streams::StreamQuery;
 use crate::{Admin, AdminError, Row, row};
 
 use stream::OffsetSpec;
@@ -26,7 +28,7 @@ const MAX_PAGE_MESSAGES: usize = 10_000;
 const COMPRESSIONS: [&str; 8] = ["none", "gzip", "snappy", "lz4", "zstd", "user", "user", "user"];
 
 /// The last message that is wanted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StretchEnd {
     /// That with this offset.
     Offset(u64),
@@ -34,10 +36,21 @@ pub enum StretchEnd {
     Time(i64),
 }
 
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "OffsetSpec")]
+enum SerializedOffset {
+    First,
+    Last,
+    Next,
+    Offset(u64),
+    Timestamp(i64),
+}
+
 /// Which messages of a stream are wanted.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stretch {
     /// The first one.
+    #[serde(with = "SerializedOffset")]
     pub from: OffsetSpec,
     /// The last one; `None`: that of the stream.
     pub to: Option<StretchEnd>,
@@ -46,7 +59,7 @@ pub struct Stretch {
 }
 
 /// Some messages of a stream.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct StreamPage {
     /// In the order of their offsets.
     pub messages: Vec<Row>,
@@ -66,16 +79,30 @@ impl Admin {
         if record.kind != QueueKind::Stream {
             return Err(no_queue(vhost, name));
         }
-        self.require_replica(&record)?;
-        let (stream, name) = (self.node.shards().stream(&record), Arc::clone(&record.name));
+        let page = match self.node.shards().is_remote_stream(&record) {
+            true => {
+                self.ask_replica(&record, StreamQuery::Export(stretch), |it| serde_json::from_value(it).ok()).await?
+            }
+            // The stream may have been deleted during the read.
+            false => self
+                .local_stream_page(&record, stretch)
+                .await
+                .map_err(|error| self.find_queue(vhost, name).err().unwrap_or(error))?,
+        };
+        self.audit("stream.export", vhost, &record.name).with("messages", page.messages.len()).succeeded();
+        Ok(page)
+    }
+
+    pub(crate) async fn local_stream_page(
+        &self,
+        record: &QueueRecord,
+        stretch: Stretch,
+    ) -> Result<StreamPage, AdminError> {
+        let (stream, name) = (self.node.shards().stream(record), Arc::clone(&record.name));
         let (done, page) = oneshot::channel();
         background::run(move || _ = done.send(page_of(&stream, &name, stretch)));
         match page.await {
-            Ok(Ok(page)) => {
-                self.audit("stream.export", vhost, &record.name).with("messages", page.messages.len()).succeeded();
-                Ok(page)
-            }
-            Ok(Err(ReadError::Deleted)) => Err(no_queue(vhost, &record.name)),
+            Ok(Ok(page)) => Ok(page),
             Ok(Err(error)) => Err(AdminError::Unavailable(format!("the stream is temporarily unreadable: {error}"))),
             Err(_) => Err(AdminError::Unavailable("the node is shutting down".to_owned())),
         }

@@ -11,6 +11,7 @@ use tokio::sync::oneshot;
 use topology::{QueueKind, QueueRecord};
 
 use crate::queues::no_queue;
+use crate::remote_streams::StreamQuery;
 use crate::request::{Request, StreamClients};
 use crate::{Admin, AdminError, Row};
 
@@ -60,14 +61,23 @@ impl Admin {
     ///
     /// # Errors
     /// There is no such stream.
-    pub fn stream_tracking(&self, vhost: &str, name: &str) -> Result<Value, AdminError> {
-        let record = self.find_stream(vhost, name)?;
-        self.require_replica(&record)?;
-        let tracking = self.node.shards().stream(&record).state().tracking;
+    pub async fn stream_tracking(&self, vhost: &str, name: &str) -> Result<Value, AdminError> {
+        self.tracking_of(&*self.find_stream(vhost, name)?).await
+    }
+
+    pub(crate) async fn tracking_of(&self, record: &QueueRecord) -> Result<Value, AdminError> {
+        match self.node.shards().is_remote_stream(record) {
+            true => self.ask_replica(record, StreamQuery::Tracking, Some).await,
+            false => Ok(self.local_tracking(record)),
+        }
+    }
+
+    pub(crate) fn local_tracking(&self, record: &QueueRecord) -> Value {
+        let tracking = self.node.shards().stream(record).state().tracking;
         let text = |(reference, number): (&[u8], u64)| (String::from_utf8_lossy(reference).into_owned(), number.into());
         let (offsets, writers): (Row, Row) =
             (tracking.offsets().map(text).collect(), tracking.publishers().map(text).collect());
-        Ok(json!({"offsets": offsets, "writers": writers}))
+        json!({"offsets": offsets, "writers": writers})
     }
 
     fn find_stream(&self, vhost: &str, name: &str) -> Result<Arc<QueueRecord>, AdminError> {
@@ -81,8 +91,7 @@ impl Admin {
     /// There is no such stream or offset, or no majority of the nodes.
     pub async fn reset_offset(&self, vhost: &str, name: &str, reference: &str) -> Result<(), AdminError> {
         let record = self.find_stream(vhost, name)?;
-        self.require_replica(&record)?;
-        if self.node.shards().stream(&record).stored_offset(reference).is_none() {
+        if self.tracking_of(&record).await?["offsets"].get(reference).is_none() {
             return Err(AdminError::Unavailable(
                 "There is no stored offset for this reference, no need to reset".to_owned(),
             ));
@@ -109,14 +118,20 @@ impl Admin {
         self.find_stream(vhost, name).inspect(|record| self.node.shards().stream_users().gone(record.id))
     }
 
-    /// When the first message of a stream was published, as far as this node has it, in milliseconds since 1970. 0: it has none.
+    /// When the first message of a stream was published, in milliseconds since 1970. 0: it has none.
     ///
     /// # Errors
     /// There is no such stream, or the disk cannot be read.
     pub async fn first_timestamp_ms(&self, vhost: &str, name: &str) -> Result<i64, AdminError> {
         let record = self.find_stream(vhost, name)?;
-        self.require_replica(&record)?;
-        let stream = self.node.shards().stream(&record);
+        match self.node.shards().is_remote_stream(&record) {
+            true => self.ask_replica(&record, StreamQuery::FirstTimestamp, |it| it.as_i64()).await,
+            false => self.local_first_timestamp_ms(&record).await,
+        }
+    }
+
+    pub(crate) async fn local_first_timestamp_ms(&self, record: &QueueRecord) -> Result<i64, AdminError> {
+        let stream = self.node.shards().stream(record);
         let (answer, answered) = oneshot::channel();
         background::run(move || _ = answer.send(stream.first_timestamp_ms()));
         match answered.await {
@@ -133,7 +148,7 @@ impl Admin {
     pub async fn stream_copies(&mut self, vhost: &str, name: &str) -> Result<Vec<Row>, AdminError> {
         let record = self.find_stream(vhost, name)?;
         let request = Request::StreamCopy { vhost: vhost.into(), stream: name.into() };
-        let own = self.require_replica(&record).ok().map(|()| self.own_stream_copy(&record));
+        let own = self.has_open_replica(&record).then(|| self.own_stream_copy(&record));
         let mut rows = self.with_others(own.into_iter().collect(), &request).await;
         rows.sort_by(|one, other| one["node"].as_str().cmp(&other["node"].as_str()));
         Ok(rows)
@@ -143,10 +158,15 @@ impl Admin {
     pub(crate) fn answer_stream_copy(&self, vhost: &str, name: &str) -> Vec<Row> {
         self.find_queue(vhost, name)
             .ok()
-            .filter(|record| self.require_replica(record).is_ok())
+            .filter(|record| self.has_open_replica(record))
             .map(|record| self.own_stream_copy(&record))
             .into_iter()
             .collect()
+    }
+
+    /// A replica that is still catching up counts.
+    fn has_open_replica(&self, record: &QueueRecord) -> bool {
+        self.node.shards().table().is_stored_locally(record.location)
     }
 
     fn own_stream_copy(&self, record: &QueueRecord) -> Row {

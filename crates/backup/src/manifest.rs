@@ -14,6 +14,10 @@ use crate::progress::report;
 /// The most incomplete backups beside a complete one. It bounds their disk space if corruption keeps spreading.
 const MAX_ASIDE: u32 = 100;
 
+/// The `missing` range of a queue whose shard had no majority. No message has this number. Earlier releases take it for a corrupt
+/// message, so they also report the backup as incomplete.
+const UNAVAILABLE: (u64, u64) = (u64::MAX - 1, u64::MAX);
+
 /// The messages that a node could not read, by queue ID.
 pub type Missing = BTreeMap<u64, Ranges>;
 
@@ -92,6 +96,17 @@ pub enum QueueKind {
 }
 
 impl QueueEntry {
+    /// Records that the backup has none of its messages, and that their number is unknown.
+    pub fn mark_unavailable(&mut self) {
+        self.missing = Ranges(vec![UNAVAILABLE]);
+    }
+
+    /// Whether its shard had no majority during the backup.
+    #[must_use]
+    pub fn is_unavailable(&self) -> bool {
+        self.missing.0 == [UNAVAILABLE]
+    }
+
     /// The order of a restore. Queues that send messages to other queues come last, so that dead-lettered and delayed messages do not
     /// overtake restored ones.
     #[must_use]
@@ -276,6 +291,11 @@ impl Manifest {
         let queues = self.queues.iter().filter(|queue| !queue.missing.is_empty());
         let unfinished = "a restore was running or interrupted during the backup, so its queues can lack messages";
         let corrupt = queues.map(|queue| {
+            if queue.is_unavailable() {
+                return format!(
+                    "the backup lacks all messages of {queue}, because most of its replicas were unreachable"
+                );
+            }
             let lacks_end = queue.kind == QueueKind::Stream
                 && queue.missing.count_within(queue.next.saturating_sub(1), queue.next) > 0;
             let other_cause =
@@ -285,7 +305,7 @@ impl Manifest {
         corrupt.chain(self.has_unfinished_restore.then(|| unfinished.to_owned()))
     }
 
-    /// The number of messages that the node could not read.
+    /// The number of messages that the node could not read. An unavailable queue counts as one.
     #[must_use]
     pub fn missing_messages(&self) -> u64 {
         self.queues.iter().map(|queue| queue.missing.count()).sum()

@@ -126,6 +126,8 @@ fn restore_backup(args: &RestoreArgs, connect: Connect, backup: &Backup) -> anyh
         ));
     }
     manifest.describe_missing().for_each(|sentence| report(&format!("warning: {sentence}")));
+    // Such a queue must not replace an existing one, which may have the messages.
+    manifest.queues.retain(|queue| !queue.is_unavailable());
     let plan = verified_plan(backup, manifest, args.if_exists.unwrap_or(IfExists::Fail), args.quiet)?;
     let plan = RestorePlan {
         is_dry_run: args.dry_run,

@@ -18,7 +18,8 @@ async fn a_capture_has_messages_that_were_enqueued_and_removed_after_its_snapsho
     let mut client = broker.admin().client(&user, "/", Ipv4Addr::LOCALHOST.into()).expect("the default vhost");
     let queue = QueueSpec { name: Name::new("q").expect("a short name"), durable: true, ..QueueSpec::default() };
     client.declare_queue(&queue).await.expect("declared");
-    let barrier = async || assert!(node.shards().read_barrier(|| node.connections().new_id()).await);
+    let shards: Vec<_> = node.shards().table().shard_ids().collect();
+    let barrier = async || assert!(node.shards().read_barrier(&shards, || node.connections().new_id()).await);
 
     // Message 0 is consumed before the snapshot, 1 is in it, and 2 arrives after it.
     for _ in 0..2 {
@@ -26,7 +27,7 @@ async fn a_capture_has_messages_that_were_enqueued_and_removed_after_its_snapsho
     }
     assert_eq!(client.get("q", 1, Settlement::Ack, drop).await.expect("a message"), 1);
     barrier().await;
-    let captures = node.shards().start_captures().await;
+    let captures = node.shards().start_captures(&shards).await;
     client.publish("", "q", &[0, 0], &body).await.expect("confirmed");
     assert_eq!(client.get("q", 2, Settlement::Ack, drop).await.expect("messages"), 2);
     barrier().await;

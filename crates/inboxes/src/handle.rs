@@ -75,12 +75,26 @@ pub enum Event {
 pub struct ReadAhead {
     /// The consumer's number on its connection.
     pub consumer: u32,
-    /// The reader, positioned after the chunks.
-    pub reader: Reader,
+    /// The position after the chunks.
+    pub position: ReadPosition,
     /// First offsets and data.
     pub chunks: Vec<(u64, Bytes)>,
     /// Whether an error ended the reading.
     pub end: Result<(), ReadError>,
+}
+
+/// Where a stream consumer reads next.
+#[derive(Debug)]
+pub enum ReadPosition {
+    /// In this node's replica.
+    Local(Reader),
+    /// In the replica of another node.
+    Remote {
+        /// The offset of the next read.
+        offset: u64,
+        /// The last read has reached the end of the stream.
+        is_at_end: bool,
+    },
 }
 
 /// Lets an idle thread run a turn of a connection's task.

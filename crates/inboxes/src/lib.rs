@@ -33,7 +33,7 @@ pub use direct_replies::{
 };
 pub use feature_level::FeatureLevel;
 pub use forwarding::{Request, ShardAddress, ShardSlot};
-pub use handle::{ConnectionHandle, Event, ReadAhead, ServeNow};
+pub use handle::{ConnectionHandle, Event, ReadAhead, ReadPosition, ServeNow};
 pub use limiter::{Limit, Limiter, Share};
 pub use link_credit::LinkCredit;
 pub use metadata_input::{ExchangeStateSync, Freshness, MetadataInput, Progress, ReplyTo};

@@ -556,7 +556,7 @@ impl ReplicatedMetadata {
 
     /// The record of a queue is gone: so is the queue, if it is not already.
     fn forget(&mut self, record: &QueueRecord) {
-        self.shards.queue_deleted(record.id);
+        self.shards.queue_deleted(record.location, record.id);
         let home = self.state.homes.remove(&record.id);
         topology::shrink_if_sparse(&mut self.state.homes);
         if home.is_none_or(|home| home.run == self.peers.incarnation()) {

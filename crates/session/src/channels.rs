@@ -25,6 +25,8 @@ pub(crate) struct QueueDeclaration {
 pub(crate) enum Pending {
     /// The shard reports the counts of an existing queue.
     CountDeclared(Box<QueueDeclaration>),
+    /// Another node reports the length of this existing stream.
+    CountStream(Box<str>),
     /// The metadata store creates a queue.
     CreateQueue(Box<QueueDeclaration>),
     /// The declaration is repeated after earlier metadata changes.

@@ -1,8 +1,8 @@
-//! Captures all durable shards of this node for a backup, without pausing them.
+//! Captures durable shards for a backup, without pausing them. One replica of each shard takes part, and they can be on different nodes.
 //!
 //! The replicas take their snapshots at different moments, and each can be behind its leader. A message that moves between two shards
 //! could therefore be in neither snapshot. To prevent that, each replica also records the messages that it enqueues after its
-//! snapshot. The recording ends after a read barrier that starts when all snapshots exist.
+//! snapshot. The recording ends after a read barrier that starts when the snapshots of all nodes exist.
 //!
 //! At that moment, a moving message is committed in at least one queue, because it is removed from its source only after its target has
 //! committed it. The replica of that queue has not applied its removal before the snapshot, and has applied its enqueue by the end of
@@ -15,6 +15,7 @@ use durable::Capture;
 use inboxes::ReplicaInput;
 use queue::QueueId;
 use storage::FileNumber;
+use tokio::sync::oneshot;
 use topology::{ConnectionId, ShardId};
 
 use crate::shards::Shards;
@@ -52,20 +53,27 @@ impl Shards {
         PinnedFiles { shards: Arc::clone(self), files }
     }
 
-    /// Starts a capture on each durable shard, and waits for the snapshots. The caller passes [`Shards::read_barrier`] before it
-    /// finishes the captures.
-    pub async fn start_captures(&self) -> Vec<Arc<Capture>> {
-        let captures: Vec<Arc<Capture>> = self.table().shard_ids().map(|_| Arc::default()).collect();
-        // A capture that has not started fails when it is finished.
-        self.request_all_replicas(|id, done| ReplicaInput::Capture(Arc::downgrade(&captures[id.index()]), done)).await;
+    /// Starts a capture on this node's replica of each of these shards, and waits for the snapshots. The caller passes
+    /// [`Shards::read_barrier`] before it finishes the captures.
+    pub async fn start_captures(&self, shard_ids: &[ShardId]) -> Vec<Arc<Capture>> {
+        let start = |shard_id: &ShardId| {
+            let (capture, (done, started)) = (Arc::<Capture>::default(), oneshot::channel());
+            self.table().send_to_replica(*shard_id, ReplicaInput::Capture(Arc::downgrade(&capture), done));
+            (capture, started)
+        };
+        let (captures, responses): (Vec<_>, Vec<_>) = shard_ids.iter().map(start).unzip();
+        for started in responses {
+            // A capture that has not started fails when it is finished.
+            let _ = started.await;
+        }
         captures
     }
 
-    /// Waits until all replicas of this node have applied everything that was committed before the call. `new_id` returns unused
-    /// connection IDs. Returns `false` on timeout.
-    pub async fn read_barrier(self: &Arc<Self>, new_id: impl Fn() -> ConnectionId) -> bool {
+    /// Waits until this node's replicas of these shards have applied everything that was committed before the call. `new_id` returns
+    /// unused connection IDs. Returns `false` on timeout, or if a replica is not open.
+    pub async fn read_barrier(self: &Arc<Self>, shard_ids: &[ShardId], new_id: impl Fn() -> ConnectionId) -> bool {
         let mut barriers = tokio::task::JoinSet::new();
-        for shard_id in self.table().shard_ids() {
+        for &shard_id in shard_ids {
             let (shards, id) = (Arc::clone(self), new_id());
             barriers.spawn(async move {
                 tokio::select! {

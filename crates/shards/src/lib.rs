@@ -45,6 +45,7 @@ pub use context::body_cache::{BodyCache, run_eviction};
 pub use context::integrity_state::{Corruption, Integrity, IntegrityCounts, IntegritySettings};
 pub use context::places::Place;
 pub use context::{PendingDeadLetter, ShardContext, ShardSettings};
+pub use fetch::streams::protocol::{FetchedChunks, StreamLookup};
 pub use integrity::scrubber::{ScrubReport, scrub};
 pub use integrity::start_integrity_tasks;
 pub use keeper::LogKeeper;

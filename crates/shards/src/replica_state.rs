@@ -62,6 +62,8 @@ pub(crate) struct ReplicaState {
     is_move_valid: bool,
     /// The replica is closing, and starts no snapshot or compaction.
     is_stopped: bool,
+    /// The streams of a stopped replica.
+    closed_streams: Vec<Arc<stream::Stream>>,
 }
 
 impl ReplicaState {
@@ -84,6 +86,7 @@ impl ReplicaState {
             is_moving: false,
             is_move_valid: false,
             is_stopped: false,
+            closed_streams: Vec::new(),
             context,
         }
     }
@@ -147,13 +150,31 @@ impl ReplicaState {
 
     /// Starts no further snapshot or compaction. Returns whether none is in progress, and no backup reads the files.
     pub(crate) fn stop(&mut self) -> bool {
-        self.is_stopped = true;
-        !self.is_moving && !self.snapshots.is_storing && !self.context.has_pinned_files()
+        if !std::mem::replace(&mut self.is_stopped, true) {
+            self.close_streams();
+        }
+        let is_copied = self.closed_streams.iter().any(|stream| stream.is_being_copied());
+        !is_copied && !self.is_moving && !self.snapshots.is_storing && !self.context.has_pinned_files()
+    }
+
+    /// Makes stream consumers change to another replica now, because the deletion can wait for a backup.
+    fn close_streams(&mut self) {
+        // A stream can have consumers before this replica has applied its creation.
+        let declared = self.context.directory().queues_at(topology::QueueLocation::Durable(self.id));
+        let mut ids = streams_of(&self.queues);
+        ids.extend(declared.into_iter().map(|(queue, _)| queue).filter(|queue| queue.is_stream()));
+        for stream in ids.into_iter().filter_map(|id| self.context.store().streams().find(id.0)) {
+            if stream.close() {
+                self.context.stream_users().gone(QueueId(stream.id()));
+                self.closed_streams.push(stream);
+            }
+        }
     }
 
     /// Deletes the streams, and releases the disk space and the memory of all messages.
     pub(crate) fn release(mut self) {
         self.install(Shard::new(), Runs::default(), 0);
+        self.closed_streams.iter().for_each(|stream| self.context.store().streams().delete(stream.id()));
         self.report_usage();
         self.context.table().load(self.id).set_queues(0);
         for (releases, _) in self.snapshots.obsolete.iter().chain(&self.snapshots.releasing) {

@@ -6,6 +6,7 @@ use amqp::{AMQPValue, FieldTable, Name};
 use metadata::Vhost;
 use queue::QueueId;
 use session::{Client, ErrorKind, QueueSpec, Refusal};
+use shards::StreamLookup;
 use stream::MAX_REFERENCE_BYTES;
 use stream_protocol::read::{Pairs, Strings};
 use stream_protocol::request::{Call, OffsetSpec, Versions};
@@ -13,6 +14,7 @@ use stream_protocol::{Code, Key, Malformed, answer};
 use topology::auth::{Access, Permission, Resource, User};
 use topology::{QueueKind, QueueRecord};
 
+use crate::stream_client::CATCH_UP_PATIENCE;
 use crate::subscriptions::{Wanted, filter_spec, offset_spec};
 use crate::task::{Connection, Phase};
 
@@ -151,6 +153,12 @@ impl Connection {
             Call::ExchangeCommandVersions(versions) => return self.exchange_versions(correlation, &versions),
             Call::StreamStats { stream } => return self.stream_stats(correlation, stream).await,
             Call::QueryPublisherSequence { reference, stream } => match self.readable(stream).await {
+                Ok(stream) if self.node.shards().is_remote_stream(&stream) => {
+                    match self.ask_leader(&stream, StreamLookup::PublishingId(reference.into())).await {
+                        Ok(id) => number(Code::Ok, id.unwrap_or(0)),
+                        Err(code) => number(code, 0),
+                    }
+                }
                 // With a sequence that is out of date, new messages would get old ids, and be dropped as doubles.
                 Ok(stream) if !self.catch_up(&stream).await => number(Code::StreamNotAvailable, 0),
                 Ok(stream) => {
@@ -159,6 +167,17 @@ impl Connection {
                 Err(code) => number(code, 0),
             },
             Call::QueryOffset { reference, stream } => match self.readable(stream).await {
+                Ok(stream) if self.node.shards().is_remote_stream(&stream) => {
+                    let stored = match self.client.offset_on_its_way(&stream, reference) {
+                        Some(offset) => Ok(Some(offset)),
+                        None => self.ask_leader(&stream, StreamLookup::StoredOffset(reference.into())).await,
+                    };
+                    match stored {
+                        Ok(Some(offset)) => number(Code::Ok, offset),
+                        Ok(None) => number(Code::NoOffset, 0),
+                        Err(code) => number(code, 0),
+                    }
+                }
                 Ok(stream) => {
                     let on_its_way = self.client.offset_on_its_way(&stream, reference);
                     // An older offset only repeats messages. A missing one would make the consumer skip them.
@@ -188,7 +207,20 @@ impl Connection {
 
     /// Waits for what others have stored in a stream, on whichever node. While the disk is short nothing is published, and nothing is written for a question.
     async fn catch_up(&mut self, stream: &QueueRecord) -> bool {
-        self.node.alarms().is_disk_short() || self.client.catch_up(stream).await
+        let has_passed = self.node.alarms().is_disk_short() || self.client.catch_up(stream).await;
+        // A replica that has closed meanwhile has no data.
+        has_passed && !self.node.shards().is_remote_stream(stream)
+    }
+
+    /// Looks up a number in a stream of which this node has no replica. The publishes and offsets that this node has sent precede it.
+    async fn ask_leader(&mut self, stream: &QueueRecord, lookup: StreamLookup) -> Result<Option<u64>, Code> {
+        let ask = async {
+            if !self.node.alarms().is_disk_short() {
+                self.client.commit(stream, self.node.connections().new_id()).await;
+            }
+            self.node.shards().look_up_in_stream(stream, lookup).await
+        };
+        tokio::time::timeout(CATCH_UP_PATIENCE, ask).await.map_err(|_| Code::StreamNotAvailable)
     }
 
     fn respond_with_names(&mut self, key: Key, correlation: u32, names: Result<Vec<String>, Code>) {
@@ -232,8 +264,7 @@ impl Connection {
     }
 
     async fn readable(&self, name: &str) -> Result<Arc<QueueRecord>, Code> {
-        let stream = self.allowed(name, Permission::Read).await?;
-        self.node.shards().table().is_stored_locally(stream.location).then_some(stream).ok_or(Code::StreamNotAvailable)
+        self.allowed(name, Permission::Read).await
     }
 
     /// The user has a new token: what that does not allow any more ends.
@@ -299,6 +330,7 @@ impl Connection {
         if self.subscriptions.all.contains_key(&wanted.number) {
             return Code::SubscriptionIdExists;
         }
+        // As on RabbitMQ, a subscription needs a replica. The metadata response names the nodes that have one.
         if !self.can_resolve(&stream, offset_spec(wanted.offset)).await {
             return Code::StreamNotAvailable;
         }
@@ -376,10 +408,12 @@ impl Connection {
     }
 
     async fn stream_stats(&mut self, correlation: u32, name: &str) {
-        let stream = self.readable(name).await;
-        let (code, status) = match &stream {
-            Ok(stream) => (Code::Ok, Some(self.node.shards().stream(stream).status())),
-            Err(code) => (*code, None),
+        let (code, status) = match self.readable(name).await {
+            Ok(stream) => match self.node.shards().context().status_of_stream(&stream).await {
+                None => (Code::StreamNotAvailable, None),
+                status => (Code::Ok, status),
+            },
+            Err(code) => (code, None),
         };
         self.count_error(code);
         let signed = |offset: Option<u64>| offset.and_then(|offset| i64::try_from(offset).ok()).unwrap_or(-1);
@@ -397,8 +431,15 @@ impl Connection {
         });
     }
 
-    async fn resolve(&self, name: &str, offset: OffsetSpec, properties: Pairs<'_>) -> (Code, u64) {
+    async fn resolve(&mut self, name: &str, offset: OffsetSpec, properties: Pairs<'_>) -> (Code, u64) {
         let stream = match self.readable(name).await {
+            Ok(stream) if self.node.shards().is_remote_stream(&stream) => {
+                let lookup = StreamLookup::Chunk(offset_spec(offset), filter_spec(properties));
+                return match self.ask_leader(&stream, lookup).await {
+                    Ok(first) => first.map_or((Code::NoOffset, 0), |first| (Code::Ok, first)),
+                    Err(code) => (code, 0),
+                };
+            }
             Ok(stream) if !self.can_resolve(&stream, offset_spec(offset)).await => {
                 return (Code::StreamNotAvailable, 0);
             }
@@ -406,12 +447,7 @@ impl Connection {
             Err(code) => return (code, 0),
         };
         let reader = stream.reader(offset_spec(offset), filter_spec(properties));
-        // With a filter it is the first chunk that may have something.
-        let first = reader.map(|mut reader| match reader.next_chunk() {
-            Ok(Some(chunk)) => chunk.header().first_offset,
-            _ => reader.next_offset(),
-        });
-        first.map_or((Code::NoOffset, 0), |first| (Code::Ok, first))
+        reader.map_or((Code::NoOffset, 0), |reader| (Code::Ok, reader.first_match()))
     }
 
     async fn metadata(&mut self, correlation: u32, streams: Strings<'_>) {

@@ -17,12 +17,17 @@ use tokio::sync::oneshot;
 use topology::{ConnectionId, QueueRecord};
 
 /// How long a question waits until this node's copy of a stream is up to date: longer than an election, shorter than clients wait for an answer (10 s).
-const CATCH_UP_PATIENCE: Duration = Duration::from_secs(4);
+pub(crate) const CATCH_UP_PATIENCE: Duration = Duration::from_secs(4);
 
 /// Stores a consumer's offset for an operator. `false`: that is not known to be safe yet.
 pub async fn store_offset(node: &node::Node, stream: &QueueRecord, reference: &str, offset: u64) -> bool {
     let mut client = StreamClient::new(node.shards(), node.connections().new_id());
     client.store_offset(stream, reference, offset);
+    if node.shards().is_remote_stream(stream) {
+        return tokio::time::timeout(CATCH_UP_PATIENCE, client.commit(stream, node.connections().new_id()))
+            .await
+            .is_ok();
+    }
     client.catch_up(stream).await
 }
 
@@ -124,6 +129,23 @@ impl StreamClient {
             .mailbox(self.shards.slot(stream))
             .send(ShardInput::Replica(ReplicaInput::ReadBarrier(Box::new(batch), done)));
         matches!(tokio::time::timeout(CATCH_UP_PATIENCE, applied).await, Ok(Ok(())))
+    }
+
+    /// Waits until the stream's shard has committed everything that this node has sent to it. It needs no local replica.
+    /// `barrier_id` is an unused connection ID.
+    pub(crate) async fn commit(&mut self, stream: &QueueRecord, barrier_id: ConnectionId) {
+        self.flush();
+        // A client of its own waits, so that the confirms of this one stay in its mailbox.
+        let mut barrier = Self::new(&self.shards, barrier_id);
+        barrier.end_chunk(stream);
+        barrier.flush();
+        loop {
+            let mut events = Vec::new();
+            std::future::poll_fn(|context| barrier.handle.mailbox.poll_take(context, &mut events)).await;
+            if events.iter().any(|event| matches!(event, Event::BatchDone { .. })) {
+                return;
+            }
+        }
     }
 
     /// Stages how far a consumer has read. No client hears whether that arrived; but it does, as long as there is the stream.

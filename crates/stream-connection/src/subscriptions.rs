@@ -130,13 +130,15 @@ pub(crate) struct Wanted<'a> {
 }
 
 impl Connection {
-    /// Waits until `from` resolves on this node's replica as it does on the leader. Returns `false` on timeout.
+    /// Waits until `from` resolves on this node's replica as it does on the leader. Returns `false` on timeout, or without a replica.
     pub(crate) async fn can_resolve(&self, stream: &QueueRecord, from: OffsetSpec) -> bool {
         let shards = self.node.shards();
         // A barrier is a log entry, and none is written during a disk alarm.
-        !shards.needs_stream_barrier(stream, from)
+        let is_current = !shards.needs_stream_barrier(stream, from)
+            || shards.is_remote_stream(stream)
             || self.node.alarms().is_disk_short()
-            || shards.stream_barrier(self.node.connections().new_id(), shards.slot(stream), stream.id).await
+            || shards.stream_barrier(self.node.connections().new_id(), shards.slot(stream), stream.id).await;
+        is_current && !shards.is_remote_stream(stream)
     }
 
     /// Begins a subscription to a stream that the user may read. Its number is free.
@@ -179,6 +181,10 @@ impl Connection {
         }
         self.subscriptions.all.insert(number, subscription);
         self.begin_to_use(stream);
+        if self.node.shards().is_remote_stream(stream) {
+            // The replica has closed at this moment.
+            self.notices.send(Notice::Gone(stream.id));
+        }
         Code::Ok
     }
 
@@ -336,6 +342,7 @@ impl Connection {
         let offset = offset.map_or(subscription.offset, offset_spec);
         let (stream, filter) = (Arc::clone(&subscription.stream), subscription.filter.clone());
         let reader = match self.can_resolve(&stream, offset).await {
+            false if self.node.shards().is_remote_stream(&stream) => return self.stream_is_gone(stream.id),
             true => self.node.shards().stream(&stream).reader(offset, filter),
             false => Err(std::io::Error::other("this node's replica is too far behind its leader")),
         };
@@ -360,8 +367,13 @@ impl Connection {
 
     /// Has the client told when the stream goes.
     pub(crate) fn begin_to_use(&self, stream: &QueueRecord) {
-        self.node.shards().stream_users().add_user(stream.id, &self.notices);
-        if self.node.shards().stream_status(stream.id).is_none() {
+        let shards = self.node.shards();
+        shards.stream_users().add_user(stream.id, &self.notices);
+        let is_deleted = match shards.is_remote_stream(stream) {
+            true => shards.directory().queue_record(stream.id).is_none(),
+            false => shards.stream_status(stream.id).is_none(),
+        };
+        if is_deleted {
             // It went at this moment.
             self.node.shards().stream_users().gone(stream.id);
         }

@@ -253,10 +253,10 @@ impl Reader {
         &self.stream
     }
 
-    /// Whether the reader skips chunks by their filter values.
+    /// Whether the stream was deleted or closed, and the reader has returned the rest of its current segment.
     #[must_use]
-    pub fn has_filter(&self) -> bool {
-        self.filter.is_some()
+    pub fn has_ended(&self) -> bool {
+        self.stream.has_ended() && self.place.as_ref().is_none_or(|place| place.position >= place.segment.bytes)
     }
 
     /// Moves to another position.
@@ -308,6 +308,15 @@ impl Reader {
         Ok(None)
     }
 
+    /// The offset of the next chunk that may match the filter, or the offset at which the search has stopped.
+    #[must_use]
+    pub fn first_match(mut self) -> u64 {
+        match self.next_chunk() {
+            Ok(Some(chunk)) => chunk.header().first_offset,
+            _ => self.next_offset,
+        }
+    }
+
     fn is_repair_pending(&self) -> bool {
         self.awaits_repair && self.stream.repairs.is_pending(self.stream.id, self.next_offset)
     }
@@ -335,7 +344,7 @@ impl Reader {
             let now = Instant::now();
             let segment = {
                 let view = self.stream.view.lock();
-                if view.is_deleted {
+                if view.is_deleted || view.is_closed {
                     return Err(ReadError::Deleted);
                 }
                 let Some(segment) = next_segment(&view, self.place.as_ref(), self.next_offset) else {
@@ -483,7 +492,7 @@ impl Reader {
         let mut view = self.stream.view.lock();
         let is_within = self.place.as_ref().is_some_and(|place| place.position < place.segment.bytes);
         let has_more = is_within || next_segment(&view, self.place.as_ref(), self.next_offset).is_some();
-        if view.is_deleted || has_more && !self.is_repair_pending() {
+        if view.is_deleted || view.is_closed || has_more && !self.is_repair_pending() {
             return Poll::Ready(());
         }
         let waits =

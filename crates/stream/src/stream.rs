@@ -123,6 +123,8 @@ pub(crate) struct View {
     pub(crate) last_chunk: Option<u64>,
     pub(crate) settings: Settings,
     pub(crate) is_deleted: bool,
+    /// This node's replica is closing, so the stream receives no more messages.
+    pub(crate) is_closed: bool,
     /// A segment was begun behind another, and nobody has asked since.
     pub(crate) has_new_segment: bool,
     /// The wakers of the readers at the end. Each reader owns its waker, so an idle stream does not keep closed connections allocated.
@@ -234,6 +236,28 @@ impl Stream {
     #[must_use]
     pub fn stored_offset(&self, reference: &str) -> Option<u64> {
         self.tracking.lock().offset(reference.as_bytes())
+    }
+
+    /// Ends all readers as a deletion does, because this node's replica is closing. Returns `false` if they were ended before.
+    pub fn close(&self) -> bool {
+        let mut view = self.view.lock();
+        let (was_closed, waiting) = (std::mem::replace(&mut view.is_closed, true), view.take_waiting());
+        drop(view);
+        waiting.into_iter().for_each(Waker::wake);
+        !was_closed
+    }
+
+    /// Whether the stream was deleted or closed.
+    #[must_use]
+    pub fn has_ended(&self) -> bool {
+        let view = self.view.lock();
+        view.is_deleted || view.is_closed
+    }
+
+    /// Whether a backup or another node is copying the stream.
+    #[must_use]
+    pub fn is_being_copied(&self) -> bool {
+        self.view.lock().copies > 0
     }
 
     /// Readers hear that there is nothing more to come.

@@ -201,6 +201,13 @@ impl Streams {
         }
     }
 
+    /// Deletes a stream if it has no segments.
+    pub fn forget_if_empty(&self, stream: u64) {
+        if self.find(stream).is_some_and(|known| known.status().segments == 0) {
+            self.delete(stream);
+        }
+    }
+
     /// Makes last all that was appended to these before the call.
     ///
     /// # Errors

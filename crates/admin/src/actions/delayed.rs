@@ -132,7 +132,11 @@ impl Run<'_> {
     async fn apply(&mut self, record: &QueueRecord, mut messages: Vec<Waiting>) -> Result<Option<Sequence>, String> {
         let node = Arc::clone(&self.admin.node);
         let shard = record.location.shard();
-        let leadership = || node.groups().status(shard?).map(|view| (view.term, view.leading));
+        // A node without a replica knows only the announced leader.
+        let leadership = || {
+            let own = node.groups().status(shard?).map(|view| (view.term, view.leading));
+            Some((own, node.groups().leader(shard?)))
+        };
         let (leadership_at_pick, picked_at) = (leadership(), Instant::now());
 
         let sequence = |waiting: &Waiting| Sequence(waiting.message.sequence);
@@ -151,7 +155,7 @@ impl Run<'_> {
             }
         }
 
-        let is_leader = leadership_at_pick.is_some_and(|(_, is_leader)| is_leader);
+        let is_leader = matches!(leadership_at_pick, Some((Some((_, true)), _)));
         let is_pick_intact = leadership() == leadership_at_pick
             && (is_leader || picked_at.elapsed() < node.peers().timeouts().scale(PICK_LIFETIME));
         self.count(&messages, is_pick_intact);

@@ -1,52 +1,127 @@
-//! Fixes the contents of a backup: the definitions, the captures of the durable shards, and the extent of each stream.
+//! Coordinates a backup: chooses one replica of each shard, captures them, and builds the manifest.
+//!
+//! Every step ends on all participants before the next one starts. The last read barrier therefore starts when all snapshots exist, as
+//! `shards::capture` requires.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
-use anyhow::{anyhow, ensure};
+use anyhow::ensure;
 use backup::definitions::items;
-use backup::{Manifest, QueueEntry, QueueKind, Ranges};
-use durable::{CaptureError, shard_group};
+use backup::{Manifest, QueueEntry, QueueKind};
+use cluster::MemberId;
+use node::Node;
 use runtime::clock;
-use topology::QueueRecord;
+use tokio::time::{Instant, sleep};
+use topology::{QueueRecord, ShardId};
 
-use super::copy::{self, Messages};
-use super::{Connection, on_thread};
+use super::copy;
+use super::participant::{FinishedCapture, StartedCapture};
+use super::remote::{RemoteCapture, Step, on_all};
+use super::{Connection, has_majority, on_thread, read_barrier};
 use crate::Admin;
 
+/// How long a backup waits for a shard's majority. It covers an election and a reconnection.
+const MAJORITY_TIMEOUT: Duration = Duration::from_secs(5);
+const MAJORITY_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// A backup fails if the replicas change during this many captures.
+const MAX_ATTEMPTS: usize = 3;
+
+/// The node that captures each shard.
+#[derive(Default, PartialEq, Eq)]
+struct Participants {
+    local: Vec<ShardId>,
+    remote: BTreeMap<MemberId, Vec<ShardId>>,
+    /// The shards without a majority or a leader.
+    unavailable: BTreeSet<ShardId>,
+}
+
+impl Participants {
+    /// Prefers this node's replica, and then the leader.
+    fn choose(node: &Node) -> Self {
+        let (mut participants, connected) = (Self::default(), node.peers().connected());
+        for shard in node.shards().table().shard_ids() {
+            match node.groups().leader(shard).filter(|leader| connected.contains(leader)) {
+                _ if !has_majority(node, shard) => _ = participants.unavailable.insert(shard),
+                _ if node.shards().reads_locally(shard) => participants.local.push(shard),
+                Some(leader) => participants.remote.entry(leader).or_default().push(shard),
+                None => _ = participants.unavailable.insert(shard),
+            }
+        }
+        participants
+    }
+
+    async fn await_majorities(node: &Node) -> Self {
+        let deadline = Instant::now() + MAJORITY_TIMEOUT;
+        loop {
+            let participants = Self::choose(node);
+            if participants.unavailable.is_empty() || Instant::now() >= deadline {
+                return participants;
+            }
+            sleep(MAJORITY_POLL_INTERVAL).await;
+        }
+    }
+
+    fn shard_count(&self) -> usize {
+        self.local.len() + self.unavailable.len() + self.remote.values().map(Vec::len).sum::<usize>()
+    }
+}
+
+/// The captures of all available shards.
+struct Captures {
+    /// The contents of the queues, by ID.
+    entries: BTreeMap<u64, QueueEntry>,
+    own: FinishedCapture,
+    remote: Vec<RemoteCapture>,
+    was_restoring: bool,
+}
+
 impl Admin {
+    async fn capture(&self, participants: &Participants) -> anyhow::Result<Captures> {
+        let (node, local) = (&self.node, &participants.local);
+        let remote = participants.remote.iter().map(|(member, shards)| RemoteCapture::new(node, *member, shards));
+        let remote: Vec<_> = remote.collect();
+        // The first barrier keeps the recording short, and makes the stored offsets current.
+        tokio::try_join!(read_barrier(node, local), on_all::<()>(&remote, Step::Prepare))?;
+        let was_restoring = self.has_unfinished_restore();
+        let (started, remote_started) =
+            tokio::join!(StartedCapture::new(node, local.clone()), on_all::<()>(&remote, Step::Start));
+        remote_started?;
+        let ((own_entries, own), remote_entries) =
+            tokio::try_join!(started.finish(node), on_all::<Vec<QueueEntry>>(&remote, Step::Finish))?;
+        if !remote.is_empty() {
+            // The manifest must have every queue that a participant has captured.
+            read_barrier(node, &[]).await?;
+        }
+        // A message can have moved to a shard that was added after the choice of the participants.
+        let shard_count = node.shards().table().shard_ids().len();
+        ensure!(shard_count == participants.shard_count(), "the cluster has added shards; try again");
+        let entries = own_entries.into_iter().chain(remote_entries.into_iter().flatten());
+        Ok(Captures { entries: entries.map(|entry| (entry.id, entry)).collect(), own, remote, was_restoring })
+    }
+
+    /// Also returns the unavailable shards. It starts again if a replica moves or a participant fails during the capture.
+    async fn capture_all(&self) -> anyhow::Result<(Captures, BTreeSet<ShardId>)> {
+        let mut attempts = 0;
+        loop {
+            // A node without the metadata's majority fails here, instead of reporting every shard as unavailable.
+            read_barrier(&self.node, &[]).await?;
+            let participants = Participants::await_majorities(&self.node).await;
+            attempts += 1;
+            match self.capture(&participants).await {
+                Err(_) if attempts < MAX_ATTEMPTS && Participants::choose(&self.node) != participants => {}
+                result => return result.map(|captures| (captures, participants.unavailable)),
+            }
+        }
+    }
+
     pub(super) async fn back_up(&mut self, connection: &Connection) -> anyhow::Result<()> {
         self.audit("backup.create", "", "").started();
-        let shards = Arc::clone(self.node.shards());
-        for shard in shards.table().shard_ids() {
-            ensure!(
-                shards.table().local_replica(shard).is_some(),
-                "cannot create a backup on this node: it has no replica of shard {shard}"
-            );
-        }
-        // The first barrier keeps the recording short, and makes the stored offsets current.
-        self.read_barrier().await?;
-        let was_restoring = self.has_unfinished_restore();
-        // A publishing ID is read before the second barrier, so that the stream has the messages that it covers.
-        let streams = self.all_queues().into_iter().filter(|(_, record)| record.id.is_stream());
-        let mut states: BTreeMap<_, _> =
-            streams.map(|(_, record)| (record.id, shards.stream(&record).state())).collect();
-        let pinned = shards.pin_files();
-        let captures = shards.start_captures().await;
-        self.read_barrier().await?;
-        let mut captured = on_thread(move || {
-            let mut queues = BTreeMap::new();
-            for capture in captures {
-                queues.append(&mut capture.finish().map_err(|error| match error {
-                    CaptureError::Interrupted => anyhow!("this node was catching up with the cluster; try again"),
-                    CaptureError::Overflow => anyhow!("this node is too far behind the publishers; try again"),
-                })?);
-            }
-            Ok(queues)
-        })?
-        .await?;
+        let node = Arc::clone(&self.node);
+        let (Captures { entries: mut captured, own, remote, was_restoring }, unavailable) = self.capture_all().await?;
 
-        let records = self.all_queues();
+        let records = all_queues(&node);
         let mut manifest = Manifest {
             product_version: env!("CARGO_PKG_VERSION").into(),
             cluster_id: self.cluster_id(),
@@ -56,7 +131,6 @@ impl Admin {
             ..Manifest::default()
         };
         self.capture_retained(&mut manifest);
-        let mut sources = Vec::new();
         let defined = items(&manifest.definitions, "queues").iter();
         let defined: BTreeSet<_> = defined.filter_map(|it| it["vhost"].as_str().zip(it["name"].as_str())).collect();
         // A queue that was deleted meanwhile may be missing from the definitions.
@@ -67,67 +141,36 @@ impl Admin {
                 manifest.transient_queues += 1;
                 continue;
             };
-            let mut entry = entry_of(vhost, record);
-            sources.push(if record.id.is_stream() {
-                let stream = shards.stream(record);
-                let logged_end = stream.logged_end();
-                let (copy, tracking) = (stream.copy(), states.remove(&record.id).unwrap_or_default().tracking);
-                let mut offsets = copy.offsets();
-                (entry.publishers, entry.offsets) = (sorted(tracking.publishers()), sorted(tracking.offsets()));
-                if logged_end > offsets.end {
-                    tracing::warn!(stream = &*record.name, "the backup omits messages that wait for disk space");
-                    // The copy reports these messages as missing. Any publishing ID can cover one of them, and the restored
-                    // stream would then drop it as a duplicate when its publisher sends it again.
-                    offsets.end = logged_end;
-                    entry.publishers.clear();
-                }
-                entry.next = offsets.end;
-                entry.live.0.extend((!offsets.is_empty()).then_some((offsets.start, offsets.end)));
-                Messages::Stream(copy)
-            } else {
-                let queue = captured.remove(&record.id).unwrap_or_default();
-                (entry.live, entry.next) = (Ranges(queue.live), queue.next_sequence);
-                let attempts = queue.attempts.into_iter();
-                entry.attempts = attempts.map(|(first, end, it)| (first, end, it.acquired, it.failed)).collect();
-                Messages::Queue { group: shard_group(shard), chunks: queue.chunks }
-            });
+            // A queue that its participant did not know was declared after the capture.
+            let mut entry = describe(captured.remove(&record.id.0).unwrap_or_default(), vhost, record);
+            if unavailable.contains(&shard) {
+                entry.mark_unavailable();
+            }
             manifest.queues.push(entry);
         }
         manifest.created_ms = clock::now_ms();
-        let (node, socket) = (Arc::clone(&self.node), connection.socket()?);
-        on_thread(move || copy::send(&node, &socket, manifest, sources, pinned))?.await
-    }
-
-    /// All queues with their virtual hosts, including the internal queues of delayed exchanges.
-    fn all_queues(&self) -> Vec<(String, Arc<QueueRecord>)> {
-        let mut records = Vec::new();
-        for vhost in self.node.directory().vhosts() {
-            records.extend(vhost.read().all_queues().map(|record| (vhost.name().to_owned(), Arc::clone(record))));
-        }
-        records
+        let socket = connection.socket()?;
+        let remote = remote.into_iter().map(|participant| participant.into_blocking(&records)).collect();
+        on_thread(move || copy::send(&node, &socket, manifest, own, remote))?.await
     }
 }
 
-fn entry_of(vhost: &str, record: &QueueRecord) -> QueueEntry {
+/// All queues with their virtual hosts, including the internal queues of delayed exchanges.
+pub(super) fn all_queues(node: &Node) -> Vec<(String, Arc<QueueRecord>)> {
+    let mut records = Vec::new();
+    for vhost in node.directory().vhosts() {
+        records.extend(vhost.read().all_queues().map(|record| (vhost.name().to_owned(), Arc::clone(record))));
+    }
+    records
+}
+
+/// Adds the name and type of a queue to its entry.
+pub(super) fn describe(contents: QueueEntry, vhost: &str, record: &QueueRecord) -> QueueEntry {
     let kind = match record.delays {
         Some(range) => QueueKind::Delayed(range),
         None if record.id.is_stream() => QueueKind::Stream,
         None => QueueKind::Queue,
     };
     let dead_letters = record.settings.dead_letter_exchange.is_some();
-    QueueEntry {
-        id: record.id.0,
-        vhost: vhost.into(),
-        name: (*record.name).into(),
-        kind,
-        dead_letters,
-        ..QueueEntry::default()
-    }
-}
-
-fn sorted<'a>(references: impl Iterator<Item = (&'a [u8], u64)>) -> Vec<(String, u64)> {
-    let mut list: Vec<_> =
-        references.map(|(name, value)| (String::from_utf8_lossy(name).into_owned(), value)).collect();
-    list.sort_unstable();
-    list
+    QueueEntry { id: record.id.0, vhost: vhost.into(), name: (*record.name).into(), kind, dead_letters, ..contents }
 }

@@ -39,10 +39,12 @@ impl Admin {
             rows.iter().map(|row| ["vhost", "stream", "reference"].map(|name| column(row, name))).collect();
         let mut behind = PublisherNames::new();
         for (entry, record) in streams {
-            let stream = self.node.shards().stream(&record);
+            // If no replica responds, every publisher counts as behind. That can duplicate messages, but it drops none.
+            let tracking = self.tracking_of(&record).await;
             for (reference, id) in &entry.publishers {
                 let is_connected = connected.contains(&[&entry.vhost, &entry.name, reference].map(String::as_str));
-                if stream.publisher_sequence(reference).map_or(is_connected, |current| current < *id) {
+                let current = tracking.as_ref().map_or(Some(0), |tracking| tracking["writers"][reference].as_u64());
+                if current.map_or(is_connected, |current| current < *id) {
                     behind.insert((entry.id, reference.clone()));
                 }
             }

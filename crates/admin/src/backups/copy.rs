@@ -1,7 +1,7 @@
 //! Reads the captured messages from disk and sends them to the backup command.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::io::{self, BufWriter};
 use std::ops::ControlFlow;
 use std::os::unix::net::UnixStream;
@@ -13,14 +13,18 @@ use backup::protocol::{Report, Stored};
 use backup::{Manifest, Missing, QueueEntry};
 use node::Node;
 use queue::{Chunk, QueueId, Stamp};
+use serde::{Deserialize, Serialize};
 use shards::PinnedFiles;
 use storage::{GroupId, StorageError};
 use stream::StreamCopy;
 
+use super::participant::FinishedCapture;
+use super::remote::RemoteFrames;
 use super::{LastBackup, status};
 
 /// The most memory for the unfinished blocks of all queues.
 const MAX_PENDING_BYTES: usize = 32 << 20;
+pub(super) const OUT_OF_SPACE: &str = "the node ran out of disk space, and cancelled the backup to free its log files";
 
 /// Where the messages of a manifest entry are.
 pub(super) enum Messages {
@@ -28,19 +32,29 @@ pub(super) enum Messages {
     Stream(StreamCopy),
 }
 
-/// The frames that go to the command.
-struct Output<'a> {
-    writer: Writer<BufWriter<&'a UnixStream>>,
-    /// The command sends nothing during the transfer unless it fails.
-    requests: Reader<&'a UnixStream>,
+/// Receives the blocks of a backup.
+pub(super) type Sink<'a> = dyn FnMut(&Header, &[u8]) -> io::Result<()> + 'a;
+
+/// The destination of the blocks that this node reads.
+pub(super) struct Output<'a> {
+    sink: &'a mut Sink<'a>,
     node: &'a Node,
     had_disk_space: bool,
     missing: Missing,
 }
 
-impl Output<'_> {
-    fn has_disk_space(node: &Node) -> bool {
-        !node.store().is_full() && !node.alarms().local().contains(&("disk", true))
+pub(super) fn has_disk_space(node: &Node) -> bool {
+    !node.store().is_full() && !node.alarms().local().contains(&("disk", true))
+}
+
+impl<'a> Output<'a> {
+    pub(super) fn new(node: &'a Node, sink: &'a mut Sink<'a>) -> Self {
+        Self { sink, node, had_disk_space: has_disk_space(node), missing: Missing::new() }
+    }
+
+    /// The messages that were omitted.
+    pub(super) fn into_missing(self) -> Missing {
+        self.missing
     }
 
     /// Records messages that are corrupt on this node. Each queue reports them in ascending order.
@@ -52,25 +66,91 @@ impl Output<'_> {
 
     fn write(&mut self, header: &Header, payload: &[u8]) -> io::Result<()> {
         // The log is not compacted during a backup. Publishers take precedence when that fills the disk.
-        if self.had_disk_space && !Self::has_disk_space(self.node) {
-            return Err(io::Error::other(
-                "the node ran out of disk space, and cancelled the backup to free its log files",
-            ));
+        if self.had_disk_space && !has_disk_space(self.node) {
+            return Err(io::Error::other(OUT_OF_SPACE));
         }
-        if self.requests.is_readable()? {
-            return Err(io::Error::other("the backup command has cancelled the backup"));
-        }
-        self.writer.write(header, payload)
+        (self.sink)(header, payload)
     }
 }
 
-/// Serves the backup command. `sources` has one item for each queue of the manifest.
+/// The captured queues of one node that a manifest lists.
+pub(super) struct Selection {
+    entries: Vec<QueueEntry>,
+    /// One item for each entry.
+    sources: Vec<Messages>,
+    pinned: Option<PinnedFiles>,
+}
+
+/// What a participant needs for the copy: the queues of the manifest, and their entries in the previous backup.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Wanted {
+    queues: BTreeSet<u64>,
+    previous: Vec<QueueEntry>,
+    previous_ms: u64,
+}
+
+impl Wanted {
+    /// The part that concerns these queues.
+    pub(super) fn only(&self, queues: &BTreeSet<u64>) -> Self {
+        let previous = self.previous.iter().filter(|entry| queues.contains(&entry.id)).cloned().collect();
+        Self { queues: &self.queues & queues, previous, previous_ms: self.previous_ms }
+    }
+}
+
+impl Selection {
+    /// Finds the messages that the previous backup lacks. Blocks.
+    pub(super) fn new(node: &Node, capture: FinishedCapture, wanted: &Wanted) -> Self {
+        let previous: BTreeMap<u64, &QueueEntry> = wanted.previous.iter().map(|queue| (queue.id, queue)).collect();
+        let mut selection = Self { entries: Vec::new(), sources: Vec::new(), pinned: Some(capture.pinned) };
+        for (mut entry, source) in capture.queues.into_iter().filter(|(entry, _)| wanted.queues.contains(&entry.id)) {
+            let previous =
+                previous.get(&entry.id).filter(|it| continues(node, &entry, &source, it, wanted.previous_ms));
+            entry.copied_from = previous.map_or(0, |previous| previous.next);
+            selection.entries.push(entry);
+            selection.sources.push(source);
+        }
+        selection
+    }
+
+    /// The first sequence number or offset that is copied, by queue ID.
+    pub(super) fn copied_from(&self) -> Vec<(u64, u64)> {
+        self.entries.iter().map(|entry| (entry.id, entry.copied_from)).collect()
+    }
+
+    /// Sends the blocks of one part. The log files are released after the queues.
+    pub(super) fn send(&mut self, part: Part, output: &mut Output<'_>) -> anyhow::Result<()> {
+        if part == Part::Queues {
+            let _pinned = self.pinned.take();
+            return send_queues(&self.entries, &self.sources, output);
+        }
+        for (entry, source) in self.entries.iter().zip(std::mem::take(&mut self.sources)) {
+            if let Messages::Stream(copy) = source {
+                send_stream(entry, &copy, output).with_context(|| format!("cannot back up {entry}"))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A part of the copy.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Part {
+    Queues,
+    Streams,
+}
+
+impl Part {
+    /// The queues of all nodes come first, so that no log is pinned longer than necessary.
+    pub(super) const IN_ORDER: [Self; 2] = [Self::Queues, Self::Streams];
+}
+
+/// Serves the backup command.
 pub(super) fn send(
     node: &Node,
     socket: &UnixStream,
     mut manifest: Manifest,
-    sources: Vec<Messages>,
-    pinned: PinnedFiles,
+    own: FinishedCapture,
+    mut remote: Vec<RemoteFrames>,
 ) -> anyhow::Result<()> {
     backup::lower_priority();
     let failed = "the backup command has failed";
@@ -78,31 +158,40 @@ pub(super) fn send(
     let base: Option<Manifest> = requests.json(Kind::Manifest).context(failed)?;
     // Restored messages keep their age, so `continues` cannot tell them from those of the previous backup.
     let base = base.filter(|base| !status::has_restored_since(node, base.created_ms));
-    if let Some(base) = base.filter(|base| base.cluster_id == manifest.cluster_id && base.validate().is_ok()) {
-        let previous: BTreeMap<u64, &QueueEntry> = base.queues.iter().map(|queue| (queue.id, queue)).collect();
-        for (entry, source) in manifest.queues.iter_mut().zip(&sources) {
-            let previous = previous.get(&entry.id).filter(|it| continues(node, entry, source, it, base.created_ms));
-            entry.copied_from = previous.map_or(0, |previous| previous.next);
-        }
+    let base =
+        base.filter(|base| base.cluster_id == manifest.cluster_id && base.validate().is_ok()).unwrap_or_default();
+    let queues = manifest.queues.iter().map(|entry| entry.id).collect();
+    let wanted = Wanted { queues, previous: base.queues, previous_ms: base.created_ms };
+    let own = Selection::new(node, own, &wanted);
+    let mut copied_from = BTreeMap::from_iter(own.copied_from());
+    for participant in &mut remote {
+        copied_from.extend(participant.select(&wanted)?);
     }
-    let writer = Writer::new(BufWriter::new(socket));
-    let mut output =
-        Output { writer, requests, node, had_disk_space: Output::has_disk_space(node), missing: Missing::new() };
-    if let Err(error) = send_frames(&manifest, sources, pinned, &mut output) {
-        // A failed write is only a consequence if the command has reported an error or exited.
-        if output.requests.is_readable()? {
-            output.requests.json::<Stored>(Kind::Control).context(failed)?;
-        }
-        return Err(error);
+    for entry in &mut manifest.queues {
+        entry.copied_from = copied_from.get(&entry.id).copied().unwrap_or(0);
     }
+    let missing = match send_frames(node, socket, &mut requests, &manifest, own, remote) {
+        Ok(missing) => missing,
+        Err(error) => {
+            // A failed write is only a consequence if the command has reported an error or exited.
+            if requests.is_readable()? {
+                requests.json::<Stored>(Kind::Control).context(failed)?;
+            }
+            return Err(error);
+        }
+    };
 
-    let Stored { bytes } = output.requests.json(Kind::Control).context(failed)?;
-    let (backup, missing) =
-        (LastBackup { created_ms: manifest.created_ms, bytes }, output.missing.values().map(|it| it.count()).sum());
+    let Stored { bytes } = requests.json(Kind::Control).context(failed)?;
+    let backup = LastBackup { created_ms: manifest.created_ms, bytes };
+    let (missing, unavailable) = (missing.values().map(|it| it.count()).sum(), manifest.missing_messages());
     if manifest.has_unfinished_restore {
         let error = "a restore was running or interrupted, so the backup can lack messages";
         tracing::warn!(error, bytes, "backup is incomplete");
         status::record_failure(node, error);
+    } else if unavailable > 0 {
+        let error = format!("the backup lacks {unavailable} queues, because most of their replicas were unreachable");
+        tracing::warn!(error, bytes, "backup is incomplete");
+        status::record_failure(node, &error);
     } else if missing > 0 {
         tracing::warn!(missing, bytes, "backup is incomplete: it omits corrupt messages");
         status::record_stored(node, backup, missing);
@@ -114,27 +203,38 @@ pub(super) fn send(
     Ok(Writer::new(socket).json(Kind::Control, &Report::default())?)
 }
 
-/// Sends the manifest, the messages and the end frame.
+/// Sends the manifest, the messages of all participants and the end frame. Returns the messages that were omitted.
 fn send_frames(
+    node: &Node,
+    socket: &UnixStream,
+    requests: &mut Reader<&UnixStream>,
     manifest: &Manifest,
-    sources: Vec<Messages>,
-    pinned: PinnedFiles,
-    output: &mut Output<'_>,
-) -> anyhow::Result<()> {
-    output.writer.json(Kind::Manifest, manifest)?;
-    // Queues come first, so that the log is pinned no longer than necessary.
-    send_queues(&manifest.queues, &sources, output)?;
-    drop(pinned);
-    for (entry, source) in manifest.queues.iter().zip(sources) {
-        if let Messages::Stream(copy) = source {
-            send_stream(entry, &copy, output).with_context(|| format!("cannot back up {entry}"))?;
+    mut own: Selection,
+    mut remote: Vec<RemoteFrames>,
+) -> anyhow::Result<Missing> {
+    let mut writer = Writer::new(BufWriter::new(socket));
+    writer.json(Kind::Manifest, manifest)?;
+    let mut sink = |header: &Header, payload: &[u8]| {
+        // The command sends nothing during the transfer unless it fails.
+        if requests.is_readable()? {
+            return Err(io::Error::other("the backup command has cancelled the backup"));
+        }
+        writer.write(header, payload)
+    };
+    let mut output = Output::new(node, &mut sink);
+    for part in Part::IN_ORDER {
+        own.send(part, &mut output)?;
+        for participant in &mut remote {
+            let mut missing = participant.relay(&mut |header, payload| output.write(header, payload))?;
+            output.missing.append(&mut missing);
         }
     }
-    if !output.missing.is_empty() {
-        output.writer.json(Kind::Missing, &output.missing)?;
+    let missing = output.into_missing();
+    if !missing.is_empty() {
+        writer.json(Kind::Missing, &missing)?;
     }
-    output.writer.end()?;
-    Ok(())
+    writer.end()?;
+    Ok(missing)
 }
 
 /// Whether the previous backup has all messages of a queue below `previous.next`.

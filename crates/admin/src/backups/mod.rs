@@ -11,11 +11,14 @@ mod forecast;
 mod live_messages;
 mod live_queues;
 mod mqtt_sessions;
+mod participant;
 mod pending_definitions;
 mod plan;
 mod policy_order;
 mod queue_ttl;
 mod record;
+mod remote;
+mod remote_server;
 mod restore;
 mod retained;
 mod safeguards;
@@ -28,9 +31,14 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use backup::frame::{Header, Kind, Span, Writer};
+use inboxes::FeatureLevel;
+use node::Node;
 use tokio::sync::oneshot;
+use topology::ShardId;
 
 pub use batches::has_only_delayed_messages;
+pub(crate) use remote::BackupRequest;
+pub(crate) use remote_server::BackupSessions;
 pub use status::LastBackup;
 
 use crate::Admin;
@@ -118,17 +126,32 @@ impl Admin {
         }
     }
 
-    /// Waits until this node has all messages and definitions that were committed before the call.
+    /// Waits until this node has all definitions that were committed before the call, and all such messages of its replicas.
     async fn read_barrier(&self) -> anyhow::Result<()> {
-        if let Some(node) = self.node.peers().member_below(inboxes::FeatureLevel::STREAMS) {
-            anyhow::bail!("node {node} runs a release that does not support online backups, or has not connected yet");
-        }
-        let is_current = self.node.shards().read_barrier(|| self.node.connections().new_id()).await
-            && self.node.catch_up(node::ANSWER_PATIENCE).await;
-        anyhow::ensure!(
-            is_current,
-            "timed out waiting for the cluster: this node is far behind or cannot reach a majority, or a node's disk is full"
-        );
-        Ok(())
+        let shards = self.node.shards();
+        let is_needed = |shard: &ShardId| shards.reads_locally(*shard) && has_majority(&self.node, *shard);
+        read_barrier(&self.node, &Vec::from_iter(shards.table().shard_ids().filter(is_needed))).await
     }
+}
+
+/// Whether this node is connected to a majority of a shard's voters. A cluster with an earlier release waits for all shards.
+fn has_majority(node: &Node, shard: ShardId) -> bool {
+    let (peers, connected) = (node.peers(), node.peers().connected());
+    let is_reachable = |member| member == peers.me() || connected.contains(&member);
+    !peers.all_support(FeatureLevel::PARTIAL_REPLICATION)
+        || node.groups().configuration(shard).is_some_and(|it| !it.is_empty() && it.quorum(is_reachable))
+}
+
+/// Waits until this node has all definitions that were committed before the call, and all such messages of these shards.
+async fn read_barrier(node: &Node, shards: &[ShardId]) -> anyhow::Result<()> {
+    if let Some(name) = node.peers().member_below(FeatureLevel::STREAMS) {
+        anyhow::bail!("node {name} runs a release that does not support online backups, or has not connected yet");
+    }
+    let is_current = node.shards().read_barrier(shards, || node.connections().new_id()).await
+        && node.catch_up(node::ANSWER_PATIENCE).await;
+    anyhow::ensure!(
+        is_current,
+        "timed out waiting for the cluster: this node is far behind or cannot reach a majority, or a node's disk is full"
+    );
+    Ok(())
 }

@@ -24,7 +24,7 @@ pub(crate) async fn list(call: &mut Call) -> Outcome {
         Some(text) => whole(name, text),
     };
     let size = |name: &str, default: u64| number(name, default).map(|size| usize::try_from(size).unwrap_or(usize::MAX));
-    let offsets = call.admin.stream_offsets(&vhost, &queue)?;
+    let offsets = call.admin.stream_offsets(&vhost, &queue).await?;
     let from = match (call.query.get("from").and_then(|text| text.strip_prefix('-')), offsets) {
         // The last ones of a stream. Sequences of a queue have gaps, so nobody knows where its last ones begin.
         (Some(last), Some((_, end))) => end.saturating_sub(whole("from", last)?),

@@ -179,7 +179,8 @@ pub(crate) async fn get(call: &mut Call) -> Outcome {
     let mut queue = queue(call, &vhost, row, &details)?;
     queue["consumer_details"] = consumers.into();
     if queue["type"] == "stream" {
-        queue["first_timestamp"] = call.admin.first_timestamp_ms(&vhost, &name).await?.into();
+        // A stream whose replicas are all down still has its other details.
+        queue["first_timestamp"] = call.admin.first_timestamp_ms(&vhost, &name).await.ok().into();
     }
     // Only with `rates_mode = detailed` RabbitMQ tells where messages come from, and to whom they go.
     queue["incoming"] = json!([]);

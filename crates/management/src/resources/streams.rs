@@ -68,7 +68,7 @@ fn work(mut row: Row) -> Value {
 /// What a stream remembers of its publishers and consumers.
 pub(crate) async fn tracking(call: &mut Call) -> Outcome {
     let vhost = call.vhost()?;
-    Ok(Answer::Value(call.admin.stream_tracking(&vhost, call.part("queue"))?))
+    Ok(Answer::Value(call.admin.stream_tracking(&vhost, call.part("queue")).await?))
 }
 
 /// Makes a super stream.

@@ -11,7 +11,7 @@ impl ReplicatedMetadata {
     pub(super) fn apply_side_effects(&self, side_effects: SideEffects) {
         let SideEffects { orphans, gone, policy } = side_effects;
         for (location, queue) in orphans {
-            self.shards.queue_deleted(queue);
+            self.shards.queue_deleted(location, queue);
             self.shards.send_ops(
                 self.shards.table().slot(location),
                 vec![Op::Delete { queue, if_unused: false, if_empty: false, token: None }],

@@ -42,12 +42,14 @@ pub(super) async fn answer(admin: &mut Admin, request: &Request) -> Result<Answe
             return Ok(Answer::Value(json!({"messages": page.messages, "next": page.next, "last": page.last})));
         }
         "stream_status" if request.has("tracking") => {
-            return Ok(tracking_status(&admin.stream_tracking(vhost, request.argument(0)?)?));
+            return Ok(tracking_status(&admin.stream_tracking(vhost, request.argument(0)?).await?));
         }
         "stream_status" => {
             return Ok(listing(STREAM_COPY_FIELDS, admin.stream_copies(vhost, request.argument(0)?).await?));
         }
-        "list_stream_tracking" => return Ok(tracking(&admin.stream_tracking(vhost, request.argument(0)?)?, request)),
+        "list_stream_tracking" => {
+            return Ok(tracking(&admin.stream_tracking(vhost, request.argument(0)?).await?, request));
+        }
         "reset_offset" => {
             admin.reset_offset(vhost, option("stream")?, option("reference")?).await?;
             return Ok(Answer::Done);

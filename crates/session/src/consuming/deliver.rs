@@ -228,19 +228,19 @@ impl Consuming {
 
     /// A background thread has read chunks for a consumer.
     pub(crate) fn stream_was_read(&mut self, cx: &mut Context, read: ReadAhead) {
-        let ReadAhead { consumer, reader, chunks, end } = read;
+        let ReadAhead { consumer, position, chunks, end } = read;
         let Some(stream) = self.consumers.get_mut(&consumer).and_then(|it| it.stream.as_mut()) else { return };
-        stream.add_chunks(reader, chunks);
+        stream.add_chunks(position, chunks);
         match end {
-            Ok(()) => self.read_stream(cx, consumer),
+            // The next read fails in the same way, and the consumer then changes to another replica.
+            Ok(()) | Err(ReadError::Deleted) => self.read_stream(cx, consumer),
             Err(error) => self.cancel_reader(cx, consumer, &error),
         }
     }
 
     /// Cancels a consumer whose stream is unreadable. The client may try again on this or another node.
     pub(super) fn cancel_reader(&mut self, cx: &mut Context, number: u32, error: &ReadError) {
-        // The shard cancels the consumers of a deleted stream.
-        let Some(tag) = self.tag_of(number).filter(|_| !matches!(error, ReadError::Deleted)) else { return };
+        let Some(tag) = self.tag_of(number) else { return };
         tracing::error!(connection = cx.log_name(), tag = &**tag, %error, "cannot read a stream; cancelled its consumer");
         self.detach(cx, number, true);
         self.cancel(number, None);

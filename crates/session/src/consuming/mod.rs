@@ -2,6 +2,7 @@
 
 mod channel;
 mod deliver;
+mod remote_stream;
 mod responders;
 mod resume;
 mod settle;

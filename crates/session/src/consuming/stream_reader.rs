@@ -1,11 +1,10 @@
-//! The reader of a stream consumer, which reads this node's replica directly.
+//! The reader of a stream consumer. It reads this node's replica directly, or fetches chunks from another node if there is none.
 //!
 //! The shard knows the consumer but never has a message for it. The reader supplies messages while the consumer has credit and its
 //! connection has room. At the end of the stream, it waits for an event.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::{self, Poll, Wake, Waker};
 use std::time::Duration;
 use std::{fmt, io, vec};
@@ -13,7 +12,7 @@ use std::{fmt, io, vec};
 use amqp::{AMQPValue, FieldTable, MethodId, ReplyCode};
 use amqp10::filter::Filters;
 use bytes::Bytes;
-use inboxes::{ConnectionHandle, Event, LinkCredit, ReadAhead, ShardSlot, Waiter};
+use inboxes::{ConnectionHandle, Event, LinkCredit, ReadAhead, ReadPosition, ShardSlot, Waiter};
 use node::{Alarms, Reservation};
 use queue::{Message, QueueId, Reply, Token};
 use runtime::{background, clock};
@@ -22,6 +21,7 @@ use stream::{Entries, Entry, FilterSpec, OffsetSpec, ReadError, Reader};
 use tokio::sync::{Semaphore, oneshot};
 use topology::{QueueRecord, age_ms, integer, type_name};
 
+use super::remote_stream::RemoteStream;
 use crate::context::Context;
 use crate::error::Refusal;
 use crate::request::SubscribeSpec;
@@ -36,7 +36,7 @@ const UNRESERVED_BYTES: usize = 8 * 1024;
 /// A consumer with a filter reads in the background from this lag on, because credit does not limit the messages that it skips.
 const INLINE_SCAN_BYTES: u64 = 8 * 1024;
 /// A finished read returns its permit after this time at the latest, so that a stalled connection does not stop the reads of others.
-const PERMIT_TIMEOUT: Duration = Duration::from_millis(250);
+pub(super) const PERMIT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// How many more messages the client accepts.
 #[derive(Debug)]
@@ -71,8 +71,8 @@ impl Credit {
 enum Start {
     /// This node's replica may be behind the leader, so the start position is resolved after a read barrier.
     NeedsBarrier(OffsetSpec),
-    /// The flag is set when the barrier has passed.
-    AfterBarrier(OffsetSpec, Arc<AtomicBool>),
+    /// The start position is set when the barrier has passed. The leader resolves it for a node without a replica.
+    AfterBarrier(Arc<OnceLock<OffsetSpec>>),
     /// The reader is at its start position, and the subscription is not confirmed yet.
     Positioned,
     Started,
@@ -80,8 +80,11 @@ enum Start {
 
 pub(super) struct StreamReader {
     name: Arc<str>,
-    /// `None` while a background thread reads, because it may have to wait for the disk.
-    reader: Option<Reader>,
+    /// `None` during a background read, which waits for the disk or for another node.
+    position: Option<ReadPosition>,
+    remote: Arc<RemoteStream>,
+    /// Closes when a remote stream has new messages. Dropping it ends the wait.
+    remote_wait: Option<oneshot::Receiver<()>>,
     read_permits: Arc<Semaphore>,
     /// `Some` if the consumer has a filter of any kind.
     scan_permits: Option<Arc<Semaphore>>,
@@ -117,16 +120,26 @@ pub(super) struct StreamReader {
 impl fmt::Debug for StreamReader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("StreamReader")
-            .field("reader", &self.reader)
+            .field("position", &self.position)
             .field("credit", &self.credit)
             .finish_non_exhaustive()
     }
 }
 
 /// Tells a connection that a consumer's stream has more data.
-struct Signal {
+pub(super) struct Signal {
     handle: Weak<ConnectionHandle>,
     consumer: u32,
+}
+
+impl Signal {
+    /// Passes the result of a background read to the connection.
+    pub(super) fn send_read(&self, position: ReadPosition, chunks: Vec<(u64, Bytes)>, end: Result<(), ReadError>) {
+        if let Some(handle) = self.handle.upgrade() {
+            let read = ReadAhead { consumer: self.consumer, position, chunks, end };
+            handle.mailbox.send(Event::StreamRead(Box::new(read)));
+        }
+    }
 }
 
 impl Wake for Signal {
@@ -144,7 +157,7 @@ impl StreamReader {
         consumer: u32,
         spec: &mut SubscribeSpec,
         prefetch: u32,
-        record: &QueueRecord,
+        record: &Arc<QueueRecord>,
     ) -> Result<Self, Refusal> {
         let label = cx.queue_text(&record.name);
         let refused = |code, text| Refusal::new(code, text, MethodId::BASIC_CONSUME);
@@ -163,24 +176,29 @@ impl StreamReader {
         let from = offset_of(&spec.arguments).map_err(|reason| {
             refused(ReplyCode::PreconditionFailed, format!("invalid arg '{OFFSET}' for {label}: {reason}"))
         })?;
-        let shards = cx.node.shards();
-        if !shards.table().is_stored_locally(record.location) {
-            let text = format!("{label} has no replica on this node; connect to another node");
-            return Err(refused(ReplyCode::PreconditionFailed, text));
-        }
-        // A barrier is a log entry, and none is written during a disk alarm.
-        let needs_barrier = shards.needs_stream_barrier(record, from) && !cx.node.alarms().is_disk_short();
-        let reader = shards.stream(record).reader(from, filter_of(&spec.arguments));
-        let reader = reader.map_err(|error| {
+        let (shards, filter) = (cx.node.shards(), filter_of(&spec.arguments));
+        let has_filter = filter.is_some() || !spec.filters.are_none();
+        let remote = Arc::new(RemoteStream::new(shards, record, filter));
+        let reader = remote.local_reader(from).map_err(|error| {
             refused(ReplyCode::InternalError, format!("{label} is temporarily unreadable: {error}"))
         })?;
-        let has_filter = reader.has_filter() || !spec.filters.are_none();
+        let (position, next_offset, needs_barrier) = match reader {
+            Some(reader) => {
+                // A barrier is a log entry, and none is written during a disk alarm.
+                let needs_barrier = shards.needs_stream_barrier(record, from) && !cx.node.alarms().is_disk_short();
+                let next_offset = reader.next_offset();
+                (ReadPosition::Local(reader), next_offset, needs_barrier)
+            }
+            None => (ReadPosition::Remote { offset: 0, is_at_end: false }, 0, true),
+        };
         Ok(Self {
             name: Arc::clone(&record.name),
             first_offset: if let OffsetSpec::Offset(offset) = from { offset } else { 0 },
             filters: Arc::new(std::mem::take(&mut spec.filters)),
-            next_offset: reader.next_offset(),
-            reader: Some(reader),
+            next_offset,
+            position: Some(position),
+            remote,
+            remote_wait: None,
             read_permits: Arc::clone(cx.node.alarms().stream_reads()),
             scan_permits: has_filter.then(|| Arc::clone(cx.node.alarms().stream_scans())),
             read_guard: None,
@@ -203,7 +221,7 @@ impl StreamReader {
         matches!(self.start, Start::NeedsBarrier(_))
     }
 
-    /// Delivers the shard's reply again when this node's replica has caught up, or the barrier has timed out.
+    /// Delivers the shard's reply again when the start position is known, or the barrier has timed out.
     pub(super) fn repeat_reply_after_barrier(
         &mut self,
         cx: &Context,
@@ -212,12 +230,18 @@ impl StreamReader {
         reply: Reply,
     ) {
         let Start::NeedsBarrier(from) = self.start else { return };
-        let has_passed = Arc::new(AtomicBool::new(false));
-        self.start = Start::AfterBarrier(from, Arc::clone(&has_passed));
+        let resolved = Arc::new(OnceLock::new());
+        self.start = Start::AfterBarrier(Arc::clone(&resolved));
+        let (remote, is_local) = (Arc::clone(&self.remote), matches!(self.position, Some(ReadPosition::Local(_))));
         let (shards, id) = (Arc::clone(cx.node.shards()), cx.node.connections().new_id());
         let handle = Arc::downgrade(&cx.handle);
         tokio::spawn(async move {
-            has_passed.store(shards.stream_barrier(id, shard, queue).await, Ordering::Release);
+            let has_passed = is_local && shards.stream_barrier(id, shard, queue).await;
+            let position = match is_local && remote.is_local() {
+                true => has_passed.then_some(from),
+                false => remote.resolve(from).await.map(OffsetSpec::Offset),
+            };
+            position.into_iter().for_each(|position| _ = resolved.set(position));
             if let Some(handle) = handle.upgrade() {
                 handle.mailbox.send(Event::Reply { token, reply });
             }
@@ -226,15 +250,28 @@ impl StreamReader {
 
     /// Allows deliveries, because the subscription is confirmed.
     pub(super) fn start(&mut self) -> Result<(), ReadError> {
-        if let (Start::AfterBarrier(from, has_passed), Some(reader)) = (&self.start, &mut self.reader) {
-            if !has_passed.load(Ordering::Acquire) {
-                return Err(io::Error::other("this node's replica is too far behind its leader").into());
+        if let Start::AfterBarrier(resolved) = &self.start {
+            let Some(&from) = resolved.get() else {
+                return Err(io::Error::other("timed out waiting for the stream's leader").into());
+            };
+            let is_local = matches!(self.position, Some(ReadPosition::Local(_)));
+            match (if is_local { self.remote.local_reader(from)? } else { None }, from) {
+                (Some(reader), _) => {
+                    self.next_offset = reader.next_offset();
+                    self.position = Some(ReadPosition::Local(reader));
+                }
+                (None, OffsetSpec::Offset(offset)) => self.read_remotely(offset),
+                (None, _) => return Err(io::Error::other("this node's replica has just closed").into()),
             }
-            reader.seek(*from)?;
-            self.next_offset = reader.next_offset();
         }
         self.start = Start::Started;
         Ok(())
+    }
+
+    /// Continues at this offset in the replica of another node. All buffers are empty.
+    fn read_remotely(&mut self, offset: u64) {
+        (self.position, self.remote_wait) = (Some(ReadPosition::Remote { offset, is_at_end: false }), None);
+        (self.first_offset, self.next_offset) = (self.first_offset.max(offset), offset);
     }
 
     /// The offset of the next message, or the offset from which it is searched.
@@ -249,7 +286,7 @@ impl StreamReader {
 
     /// Whether a background read is in progress.
     pub(super) fn is_reading(&self) -> bool {
-        self.reader.is_none()
+        self.position.is_none()
     }
 
     /// The client has settled a delivery.
@@ -259,8 +296,8 @@ impl StreamReader {
         }
     }
 
-    pub(super) fn add_chunks(&mut self, reader: Reader, chunks: Vec<(u64, Bytes)>) {
-        self.reader = Some(reader);
+    pub(super) fn add_chunks(&mut self, position: ReadPosition, chunks: Vec<(u64, Bytes)>) {
+        self.position = Some(position);
         self.ahead_bytes += chunks.iter().map(|(_, data)| data.len()).sum::<usize>();
         self.ahead.extend(chunks);
     }
@@ -271,10 +308,13 @@ impl StreamReader {
         if alarms.is_memory_short() {
             return self.release_read_ahead();
         }
-        let Some(reader) = &self.reader else { return };
+        let buffer_bytes = match &self.position {
+            Some(ReadPosition::Local(reader)) => reader.buffer_bytes(),
+            Some(ReadPosition::Remote { .. }) => 0,
+            None => return,
+        };
         let current = if self.chunk.is_empty() && self.batch.len() == 0 { 0 } else { self.chunk_bytes };
-        let bytes =
-            reader.buffer_bytes() + current + self.ahead_bytes + self.ahead.capacity() * size_of::<(u64, Bytes)>();
+        let bytes = buffer_bytes + current + self.ahead_bytes + self.ahead.capacity() * size_of::<(u64, Bytes)>();
         if bytes > UNRESERVED_BYTES {
             self.reservation = alarms.reserve_read_ahead(bytes as u64);
             if self.reservation.is_none() {
@@ -302,7 +342,7 @@ impl StreamReader {
 
     /// Frees what was read ahead, unless a read is in progress. It is read again when it is needed.
     pub(super) fn release_read_ahead(&mut self) {
-        if self.reader.is_some() {
+        if self.position.is_some() {
             let next = self.next.take().map(|(offset, _)| offset);
             let first_dropped = next.or_else(|| self.next_buffered().map(|(offset, _)| offset));
             self.free_buffers(first_dropped);
@@ -311,10 +351,22 @@ impl StreamReader {
 
     /// Frees all buffers, and moves the reader back to the first undelivered message that they had.
     fn free_buffers(&mut self, first_dropped: Option<u64>) {
-        let reader = self.reader.as_mut().expect("no read is in progress");
-        reader.release_buffer();
+        if let Some(ReadPosition::Local(reader)) = &mut self.position {
+            reader.release_buffer();
+        }
         if let Some(offset) = first_dropped {
-            reader.seek(OffsetSpec::Offset(offset)).expect("only a seek to a timestamp reads the disk");
+            let has_moved = |reader: &mut Reader| {
+                reader.seek(OffsetSpec::Offset(offset)).expect("only a seek to a timestamp reads the disk");
+                // A seek in the deleted files of a closed replica ends at the end of the stream.
+                !reader.has_ended()
+            };
+            let is_local = match &mut self.position {
+                Some(ReadPosition::Local(reader)) => has_moved(reader),
+                _ => false,
+            };
+            if !is_local {
+                self.read_remotely(offset);
+            }
             (self.first_offset, self.next_offset) = (offset, offset);
         }
         (self.copies, self.batch, self.chunk, self.ahead, self.ahead_bytes, self.reservation) = Default::default();
@@ -322,7 +374,7 @@ impl StreamReader {
 
     /// Takes the next message with its offset, if the consumer has credit and the connection has room for it.
     pub(super) fn take(&mut self, handle: &ConnectionHandle) -> Result<Option<(u64, Message)>, ReadError> {
-        if self.reader.is_some() {
+        if self.position.is_some() {
             self.read_guard = None;
         }
         if !matches!(self.start, Start::Started) || self.credit.is_exhausted() {
@@ -426,10 +478,7 @@ impl StreamReader {
             background::run(move || {
                 let mut chunks = Vec::new();
                 let end = read_ahead(&mut reader, &filters, &mut chunks);
-                if let Some(handle) = signal.handle.upgrade() {
-                    let read = Box::new(ReadAhead { consumer: signal.consumer, reader, chunks, end });
-                    handle.mailbox.send(Event::StreamRead(read));
-                }
+                signal.send_read(ReadPosition::Local(reader), chunks, end);
                 drop(finish);
             });
             let _ = finished.await;
@@ -440,14 +489,57 @@ impl StreamReader {
 
     /// Reads the next chunk into `ahead`. Returns `false` if there is none yet.
     fn read_chunk(&mut self) -> Result<bool, ReadError> {
+        match self.position {
+            None => Ok(false),
+            Some(ReadPosition::Remote { offset, is_at_end }) => {
+                self.read_remote_chunks(offset, is_at_end);
+                Ok(false)
+            }
+            Some(ReadPosition::Local(_)) => self.read_local_chunk(),
+        }
+    }
+
+    /// Starts the next read of a remote stream, or waits for new messages. An event follows.
+    fn read_remote_chunks(&mut self, offset: u64, is_at_end: bool) {
+        if is_at_end {
+            let wait = self.remote_wait.get_or_insert_with(|| self.remote.wait(offset, &self.signal));
+            if wait.try_recv() == Err(oneshot::error::TryRecvError::Empty) {
+                return;
+            }
+        }
+        self.remote_wait = None;
+        // This node's replica takes over when it has reached the consumer's position.
+        if let Ok(Some(reader)) = self.remote.local_reader(OffsetSpec::Offset(offset))
+            && reader.next_offset() >= offset
+        {
+            self.position = Some(ReadPosition::Local(reader));
+            return Waker::from(Arc::clone(&self.signal)).wake();
+        }
+        self.position = None;
+        self.ahead.shrink_to_fit();
+        self.read_guard = Some(self.remote.read(offset, &self.filters, self.scan_permits.clone(), &self.signal));
+    }
+
+    fn read_local_chunk(&mut self) -> Result<bool, ReadError> {
         let has_filter = self.scan_permits.is_some();
         let is_cheap =
             |reader: &Reader| if has_filter { reader.lags_less_than(INLINE_SCAN_BYTES) } else { reader.is_near_end() };
-        if let Some(reader) = self.reader.take_if(|reader| !is_cheap(reader)) {
+        let is_expensive = |position: &mut ReadPosition| matches!(position, ReadPosition::Local(reader) if !is_cheap(reader) && !reader.has_ended());
+        if let Some(ReadPosition::Local(reader)) = self.position.take_if(is_expensive) {
             self.read_in_background(reader);
         }
-        let Some(reader) = &mut self.reader else { return Ok(false) };
-        if let Some(chunk) = reader.next_chunk()? {
+        let Some(ReadPosition::Local(reader)) = &mut self.position else { return Ok(false) };
+        let next = match reader.next_chunk() {
+            // This node's replica has closed. If the stream was deleted instead, its shard cancels the consumer.
+            Err(ReadError::Deleted) => {
+                let offset = reader.next_offset();
+                self.read_remotely(offset);
+                Waker::from(Arc::clone(&self.signal)).wake();
+                return Ok(false);
+            }
+            next => next?,
+        };
+        if let Some(chunk) = next {
             let data = chunk.read()?;
             self.ahead_bytes += data.len();
             self.ahead.push_back((chunk.header().first_offset, data));
@@ -468,7 +560,7 @@ fn matches(filters: &Filters, message: &[u8]) -> bool {
 }
 
 /// Appends a copy of each run of matching entries in `data` as a chunk. A sub-entry batch matches if any of its messages does.
-fn copy_matches(filters: &Filters, mut offset: u64, data: &[u8], chunks: &mut Vec<(u64, Bytes)>) {
+pub(super) fn copy_matches(filters: &Filters, mut offset: u64, data: &[u8], chunks: &mut Vec<(u64, Bytes)>) {
     let (mut entries, mut run_offset, mut run) = (Entries::new(data), offset, 0..0);
     while let Some(entry) = entries.next() {
         offset += u64::from(entry.records());

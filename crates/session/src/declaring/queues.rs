@@ -146,11 +146,28 @@ fn creation(cx: &Context, request: &QueueDeclare<'_>) -> Result<metadata::Op, Re
 
 /// Completes the declaration of an existing queue.
 pub(crate) fn counted(cx: &mut Context, channel: u16, name: &str, counts: Counts) {
-    let id = cx.vhost().read().find_queue(name).map(|record| record.id);
     // The shard does not count the messages of a stream.
-    let stream = id.filter(|id| id.is_stream()).and_then(|id| cx.node.shards().stream_status(id));
-    let messages = stream.map_or(counts.ready, |stream| stream.messages);
-    cx.reply_unchanged(channel, Reply::QueueDeclared { name: name.into(), messages, consumers: counts.consumers });
+    let stream = cx.vhost().read().find_queue(name).filter(|record| record.id.is_stream()).cloned();
+    let Some(stream) = stream else { return declared_with(cx, channel, name, counts) };
+    let shards = Arc::clone(cx.node.shards().context());
+    if !shards.is_remote_stream(&stream) {
+        let ready = shards.stream_status(stream.id).map_or(0, |status| status.messages);
+        return declared_with(cx, channel, name, Counts { ready, ..counts });
+    }
+    let (token, handle) = (cx.channels.begin(channel, Pending::CountStream(name.into())), Arc::downgrade(&cx.handle));
+    tokio::spawn(async move {
+        let ready = shards.status_of_stream(&stream).await.map_or(0, |status| status.messages);
+        if let Some(handle) = handle.upgrade() {
+            handle
+                .mailbox
+                .send(inboxes::Event::Reply { token, reply: queue::Reply::Counts(Counts { ready, ..counts }) });
+        }
+    });
+}
+
+pub(crate) fn declared_with(cx: &mut Context, channel: u16, name: &str, counts: Counts) {
+    let reply = Reply::QueueDeclared { name: name.into(), messages: counts.ready, consumers: counts.consumers };
+    cx.reply_unchanged(channel, reply);
 }
 
 pub(crate) fn purge(cx: &mut Context, permissions: &Permissions, channel: u16, name: &str) -> Result {

@@ -197,6 +197,7 @@ impl Session {
         let cx = &mut self.cx;
         match (pending, reply) {
             (Pending::CountDeclared(queue), Counts(counts)) => queues::counted(cx, channel, &queue.spec.name, counts),
+            (Pending::CountStream(name), Counts(counts)) => queues::declared_with(cx, channel, &name, counts),
             // Either the queue was just deleted and its record is about to follow, or its owner node has not created it yet.
             (Pending::CountDeclared(queue), Gone) => cx.await_metadata(channel, Pending::RedeclareQueue(queue)),
             (Pending::FindRequester(name), reply) => {

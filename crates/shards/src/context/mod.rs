@@ -59,6 +59,7 @@ pub struct ShardContext {
     /// The mailbox of the dead-letter publisher. Each queue limits its dead letters in flight.
     letters: Arc<Mailbox<PendingDeadLetter>>,
     stream_users: StreamUsers,
+    pub(crate) remote_streams: crate::fetch::streams::RemoteStreams,
     /// Durable queues that were declared or changed during the replay of the metadata. `None` after the replay.
     withheld: Mutex<Option<FxHashSet<QueueId>>>,
     /// Held for writing while a snapshot replaces the metadata, so that no shard sees half of it.
@@ -114,6 +115,7 @@ impl ShardContext {
             failure: Failure::default(),
             letters: Arc::default(),
             stream_users: StreamUsers::default(),
+            remote_streams: crate::fetch::streams::RemoteStreams::default(),
             withheld: Mutex::new(Some(FxHashSet::default())),
             metadata_install: RwLock::default(),
             changed_settings: (0..own_shards).map(|_| ChangedSettings::default()).collect(),
@@ -200,15 +202,10 @@ impl ShardContext {
 
     /// Waits until the durable shards have proposed their remaining entries.
     pub async fn flush(&self) {
-        self.request_all_replicas(|_, done| ReplicaInput::Flush(done)).await;
-    }
-
-    /// Sends a request to each durable shard, and waits until all have answered or dropped it.
-    pub(crate) async fn request_all_replicas(&self, request: impl Fn(ShardId, oneshot::Sender<()>) -> ReplicaInput) {
         let mut responses = Vec::new();
         for shard in self.table.shard_ids() {
             let (done, response) = oneshot::channel();
-            self.table.send_to_replica(shard, request(shard, done));
+            self.table.send_to_replica(shard, ReplicaInput::Flush(done));
             responses.push(response);
         }
         for response in responses {

@@ -90,8 +90,13 @@ impl ShardContext {
     }
 
     /// The record of a queue was removed.
-    pub fn queue_deleted(&self, queue: QueueId) {
+    pub fn queue_deleted(&self, location: QueueLocation, queue: QueueId) {
         self.dead_letter_sources.lock().deleted(queue);
+        // A replica does this when it applies the deletion. Without one, the node has only the stream's settings and publishers.
+        if queue.is_stream() && self.directory().knows_metadata() && !self.table().is_stored_locally(location) {
+            self.store().streams().forget_if_empty(queue.0);
+            self.stream_users().gone(queue);
+        }
     }
 
     /// Frees the records of deleted queues when their dead letters no longer need them. Runs for as long as the node does.
@@ -250,7 +255,7 @@ impl ShardContext {
         }
     }
 
-    /// The size and offsets of a stream.
+    /// The size and offsets of a stream on this node. [`Self::stream_statuses`] also covers the streams of other nodes.
     pub fn stream_status(&self, queue: QueueId) -> Option<Status> {
         self.store().streams().find(queue.0).map(|stream| stream.status())
     }

@@ -1,9 +1,10 @@
 //! Fetches queue messages and stream chunks from other replicas. Catch-up and repair both use it.
 //!
 //! A replica supplies only data that passes its checksums. If its copy is corrupt, the next replica is asked. Data counts
-//! as lost only after every other member has reported that it has no intact copy.
+//! as lost only after every other replica of the shard has reported that it has no intact copy.
 
 pub(crate) mod protocol;
+pub(crate) mod streams;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,26 +55,47 @@ struct Supplied {
     unresolved: Vec<Span>,
 }
 
+/// Sends an encoded request, and returns the response.
+async fn request(context: &ShardContext, source: MemberId, request: Bytes) -> Option<Bytes> {
+    let peers = context.peers();
+    let timeout = (peers.election_timeout() * IDLE_ELECTION_TIMEOUTS).max(MIN_IDLE_TIMEOUT);
+    peers.request_data(source, PeerRequest::Fetch(request), timeout).await.map(Bytes::from)
+}
+
+/// The members that have a replica of a shard, or may have one.
+///
+/// This node's Raft configuration and its metadata can each be behind, so a member is omitted only if both omit it. A former replica
+/// is no source, because it can have another history after a forced recovery of the shard.
+pub(crate) fn possible_replicas(context: &ShardContext, shard: ShardId) -> Vec<MemberId> {
+    let (configuration, mut members) = (context.groups().configuration(shard), context.peers().members());
+    if let Some(configuration) = configuration.filter(|it| !it.is_empty()) {
+        let map = context.membership().shard_map();
+        members.retain(|member| configuration.contains(*member) || map.has_replica(shard, *member) != Some(false));
+    }
+    members
+}
+
 impl Fetcher {
     fn sources(&self) -> Vec<MemberId> {
-        let peers = self.context.peers();
-        let mut sources = peers.connected();
+        let (peers, replicas) = (self.context.peers(), possible_replicas(&self.context, self.shard_id));
+        let (members, mut sources) = (peers.members(), peers.connected());
+        // A node that joins does not know the members yet.
+        sources.retain(|it| Some(*it) == self.preferred || replicas.contains(it) || !members.contains(it));
         sources.retain(|member| peers.peer_supports(*member, FeatureLevel::LARGE_CLUSTERS));
         sources.sort_by_key(|member| Some(*member) != self.preferred);
         sources
     }
 
-    fn are_all_other_members(&self, asked: &[MemberId]) -> bool {
-        let peers = self.context.peers();
-        let was_asked = |member: &MemberId| *member == peers.me() || asked.contains(member);
-        self.context.directory().knows_metadata() && !asked.is_empty() && peers.members().iter().all(was_asked)
+    fn are_all_other_replicas(&self, asked: &[MemberId]) -> bool {
+        let was_asked = |member: &MemberId| *member == self.context.peers().me() || asked.contains(member);
+        self.context.directory().knows_metadata()
+            && !asked.is_empty()
+            && possible_replicas(&self.context, self.shard_id).iter().all(was_asked)
     }
 
     async fn request(&self, source: MemberId, wanted: Wanted) -> Option<Response> {
-        let peers = self.context.peers();
-        let request = Request { shard_id: self.shard_id, index: self.index, wanted }.encode();
-        let timeout = (peers.election_timeout() * IDLE_ELECTION_TIMEOUTS).max(MIN_IDLE_TIMEOUT);
-        Response::decode(&Bytes::from(peers.request_data(source, PeerRequest::Fetch(request), timeout).await?))
+        let encoded = Request { shard_id: self.shard_id, index: self.index, wanted }.encode();
+        Response::decode(&request(&self.context, source, encoded).await?)
     }
 
     async fn request_messages(&self, source: MemberId, spans: &[Span]) -> Option<Supplied> {
@@ -125,7 +147,7 @@ impl Fetcher {
             unresolved.extend(unasked.as_slice());
         }
         if let Some(span) = unresolved.first() {
-            if !self.are_all_other_members(&asked) {
+            if !self.are_all_other_replicas(&asked) {
                 return None;
             }
             let (queue, lost) = (span.queue, Span::count(&unresolved));
@@ -136,7 +158,7 @@ impl Fetcher {
         Some(Batch { absent: Span::subtract(&covered, &Span::list(messages.iter().map(Span::of))), messages })
     }
 
-    /// Fetches about 1 MiB of a stream. Returns `Corrupt` only if no member has an intact copy, and `Unavailable` if the caller must
+    /// Fetches about 1 MiB of a stream. Returns `Corrupt` only if no replica has an intact copy, and `Unavailable` if the caller must
     /// try again later.
     pub(crate) async fn chunks(&self, stream: QueueId, offset: u64) -> Supply {
         let (mut asked, mut first_retained, mut next_intact) = (Vec::new(), None, None);
@@ -155,7 +177,7 @@ impl Fetcher {
         }
         match (first_retained, next_intact) {
             (Some(first), _) => Supply::Expired(first),
-            (None, Some(next)) if self.are_all_other_members(&asked) => Supply::Corrupt(next),
+            (None, Some(next)) if self.are_all_other_replicas(&asked) => Supply::Corrupt(next),
             _ => Supply::Unavailable,
         }
     }

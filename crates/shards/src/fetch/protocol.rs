@@ -47,7 +47,7 @@ pub(crate) enum Data {
     Chunks(Supply),
 }
 
-fn put_all(out: &mut Vec<u8>, numbers: &[u64]) {
+pub(super) fn put_all(out: &mut Vec<u8>, numbers: &[u64]) {
     numbers.iter().for_each(|number| varint::put(out, *number));
 }
 

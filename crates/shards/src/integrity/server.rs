@@ -1,4 +1,4 @@
-//! Answers the requests of other replicas from this node's current data.
+//! Answers the requests of other nodes from this node's current data.
 //!
 //! Nothing is copied or pinned for a requester. A request that races with compaction gets an empty response and is repeated.
 
@@ -16,6 +16,7 @@ use topology::ShardId;
 use super::stream_repair::serve_chunks;
 use crate::context::blocking;
 use crate::fetch::protocol::{Data, Request, Response, Wanted};
+use crate::fetch::streams;
 use crate::shards::Shards;
 
 /// A response has about this many bytes of messages, so that other traffic between the nodes is not delayed.
@@ -27,11 +28,24 @@ const MAX_CONCURRENT_REQUESTS: usize = 16;
 pub(crate) async fn serve(shards: Arc<Shards>) {
     let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS));
     while let Some(incoming) = shards.peers().next_data_request().await {
-        let (shards, permit) = (Arc::clone(&shards), Arc::clone(&permits).acquire_owned().await);
+        let of_consumer = match &incoming.request {
+            PeerRequest::Fetch(body) => streams::protocol::Request::decode(body),
+            _ => None,
+        };
+        let permit = match &of_consumer {
+            Some((_, request)) if !request.is_read() => None,
+            _ => Some(Arc::clone(&permits).acquire_owned().await),
+        };
+        let shards = Arc::clone(&shards);
         abort_on_panic::spawn(async move {
-            let response = match &incoming.request {
-                PeerRequest::StreamChunks(body) => serve_chunks(&shards, body).await,
-                fetch => respond(&shards, fetch.body()).await.map_or_else(Bytes::new, |response| response.encode()),
+            let response = match (of_consumer, &incoming.request) {
+                (Some((shard, request)), _) => {
+                    streams::server::respond(&shards, shard, request).await.unwrap_or_default().into()
+                }
+                (None, PeerRequest::StreamChunks(body)) => serve_chunks(&shards, body).await,
+                (None, fetch) => {
+                    respond(&shards, fetch.body()).await.map_or_else(Bytes::new, |response| response.encode())
+                }
             };
             shards.peers().respond(&incoming, response).await;
             drop(permit);

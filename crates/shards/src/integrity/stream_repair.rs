@@ -14,7 +14,7 @@ use replication::PeerRequest;
 use stream::{Defect, Patched, Stream, Supply};
 
 use crate::context::integrity_state::Subject;
-use crate::fetch::Fetcher;
+use crate::fetch::{Fetcher, possible_replicas};
 use crate::shards::Shards;
 
 /// How long a node may take to send chunks before the next node is asked. Readers wait meanwhile.
@@ -102,8 +102,9 @@ async fn patch_from_any_node(
 ) -> io::Result<Option<Defect>> {
     let peers = shards.peers();
     let request = PeerRequest::StreamChunks([id.to_le_bytes(), defect.offset.to_le_bytes()].concat().into());
-    let members = peers.members();
-    for member in peers.connected().into_iter().filter(|member| members.contains(member)) {
+    let shard = shards.directory().queue_record(QueueId(id)).and_then(|record| record.location.shard());
+    let replicas = shard.map_or_else(|| peers.members(), |shard| possible_replicas(shards, shard));
+    for member in peers.connected().into_iter().filter(|member| replicas.contains(member)) {
         let response = tokio::time::timeout(FETCH_TIMEOUT, peers.request(member, request.clone())).await;
         let Ok(Some(chunks)) = response else { continue };
         match blocking(stream, move |stream| stream.patch(defect, &chunks)).await? {

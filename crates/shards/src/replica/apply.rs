@@ -20,7 +20,8 @@ impl Replica {
         };
         let leads = self.leader.is_some();
         let has_room = leads && self.state.context.body_cache().has_room();
-        let (mut may_cache, capture) = (has_room, self.capture.upgrade());
+        let mut may_cache = has_room;
+        let captures: Vec<_> = self.captures.iter().filter_map(std::sync::Weak::upgrade).collect();
         let (mut is_restored, mut is_identified) = (false, false);
         let (may_deliver, mut has_message_ttl) = (self.may_serve(), false);
         let (mut batch, mut position) = (BatchId::default(), 0);
@@ -42,7 +43,7 @@ impl Replica {
                 }
                 LogOp::Enqueue { mut targets, message, marks } => {
                     let chunk = entry::chunk_of(*location, &message, decoded.now_ms, marks);
-                    if let Some(capture) = &capture {
+                    for capture in &captures {
                         let queues = targets.as_slice().iter().copied().filter(|queue| !queue.is_stream());
                         capture.record(&self.state.queues, &queues.collect::<Vec<_>>(), &chunk, &message);
                     }

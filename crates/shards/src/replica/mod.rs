@@ -48,8 +48,8 @@ pub(crate) struct Replica {
     read_barriers: Vec<(u64, oneshot::Sender<()>)>,
     /// The callers that wait for the end of this turn.
     flushes: Vec<oneshot::Sender<()>>,
-    /// The capture of a backup that is starting.
-    capture: Weak<Capture>,
+    /// The captures of the backups that are starting. Each node can coordinate one.
+    captures: Vec<Weak<Capture>>,
 }
 
 impl Replica {
@@ -75,7 +75,7 @@ impl Replica {
             stream_appends: StreamAppends::default(),
             read_barriers: Vec::new(),
             flushes: Vec::new(),
-            capture: Weak::new(),
+            captures: Vec::new(),
         }
     }
 
@@ -265,7 +265,8 @@ impl Replica {
                 if let Some(capture) = capture.upgrade() {
                     capture.start(&state.queues);
                 }
-                self.capture = capture;
+                self.captures.retain(|it| it.strong_count() > 0);
+                self.captures.push(capture);
                 let _ = started.send(());
             }
         }
@@ -301,9 +302,7 @@ impl Replica {
             }
             GroupEvent::SnapshotInstalled { index, .. } => {
                 self.step_down(clients);
-                if let Some(capture) = self.capture.upgrade() {
-                    capture.interrupt();
-                }
+                self.captures.iter().filter_map(Weak::upgrade).for_each(|capture| capture.interrupt());
                 self.transfers.install(index, &mut self.state);
             }
             other => self.transfers.handle_event(other, &self.state),

@@ -1,0 +1,106 @@
+//! The background work of a stream consumer whose node has no replica of the stream.
+
+use std::io;
+use std::sync::Arc;
+use std::task::Wake as _;
+use std::time::Duration;
+
+use amqp10::filter::Filters;
+use inboxes::ReadPosition;
+use runtime::background;
+use shards::{FetchedChunks, ShardContext, Shards, StreamLookup};
+use stream::{FilterSpec, OffsetSpec, Reader};
+use tokio::sync::{Semaphore, oneshot};
+use tokio::time::timeout;
+use topology::{QueueRecord, ShardId};
+
+use super::stream_reader::{PERMIT_TIMEOUT, Signal, copy_matches};
+
+/// How long a subscription waits for the stream's leader to resolve its start position.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A consumer's access to the replicas of its stream.
+pub(super) struct RemoteStream {
+    shards: Arc<ShardContext>,
+    record: Arc<QueueRecord>,
+    shard: ShardId,
+    filter: Option<FilterSpec>,
+}
+
+impl RemoteStream {
+    pub(super) fn new(shards: &Shards, record: &Arc<QueueRecord>, filter: Option<FilterSpec>) -> Self {
+        let shard = record.location.shard().expect("a stream is durable");
+        Self { shards: Arc::clone(shards.context()), record: Arc::clone(record), shard, filter }
+    }
+
+    /// Whether this node has a current replica of the stream.
+    pub(super) fn is_local(&self) -> bool {
+        self.shards.reads_locally(self.shard)
+    }
+
+    /// A reader of this node's replica, if that is current.
+    pub(super) fn local_reader(&self, from: OffsetSpec) -> io::Result<Option<Reader>> {
+        let Some(stream) = self.shards.store().streams().find(self.record.id.0).filter(|_| self.is_local()) else {
+            return Ok(None);
+        };
+        let reader = stream.reader(from, self.filter.clone())?;
+        // The position is wrong if the replica has deleted its files meanwhile.
+        Ok((!stream.has_ended()).then_some(reader))
+    }
+
+    /// The offset of a start position. Returns `None` on timeout.
+    pub(super) async fn resolve(&self, from: OffsetSpec) -> Option<u64> {
+        timeout(RESOLVE_TIMEOUT, self.shards.look_up_in_stream(&self.record, StreamLookup::Position(from)))
+            .await
+            .ok()?
+    }
+
+    /// Closes the result and wakes the consumer when the stream has a message with this offset. Dropping the result ends the wait.
+    pub(super) fn wait(self: &Arc<Self>, offset: u64, signal: &Arc<Signal>) -> oneshot::Receiver<()> {
+        let (this, signal, (mut waiting, result)) = (Arc::clone(self), Arc::clone(signal), oneshot::channel());
+        tokio::spawn(async move {
+            tokio::select! {
+                () = waiting.closed() => return,
+                () = this.shards.await_stream_offset(this.shard, this.record.id, offset) => {}
+            }
+            drop(waiting);
+            signal.wake();
+        });
+        result
+    }
+
+    /// Sends the next chunks to the connection as an event. Dropping the result cancels the read, or returns its permit.
+    pub(super) fn read(
+        self: &Arc<Self>,
+        offset: u64,
+        filters: &Arc<Filters>,
+        scan_permits: Option<Arc<Semaphore>>,
+        signal: &Arc<Signal>,
+    ) -> oneshot::Sender<()> {
+        let (this, filters, signal) = (Arc::clone(self), Arc::clone(filters), Arc::clone(signal));
+        let (guard, mut guard_dropped) = oneshot::channel();
+        tokio::spawn(async move {
+            let (FetchedChunks { chunks, next_offset, end }, _read_permit) = tokio::select! {
+                biased;
+                _ = &mut guard_dropped => return,
+                fetched = this.shards.fetch_stream_chunks(this.shard, this.record.id, offset, this.filter.clone()) => fetched,
+            };
+            let position = ReadPosition::Remote { offset: next_offset, is_at_end: next_offset >= end };
+            match scan_permits.filter(|_| !filters.are_none()) {
+                None => signal.send_read(position, chunks, Ok(())),
+                Some(permits) => {
+                    let (_scan_permit, (finish, finished)) = (permits.acquire().await, oneshot::channel::<()>());
+                    background::run(move || {
+                        let mut matches = Vec::new();
+                        chunks.iter().for_each(|(offset, data)| copy_matches(&filters, *offset, data, &mut matches));
+                        signal.send_read(position, matches, Ok(()));
+                        drop(finish);
+                    });
+                    let _ = finished.await;
+                }
+            }
+            let _ = timeout(PERMIT_TIMEOUT, guard_dropped).await;
+        });
+        guard
+    }
+}
