@@ -47,4 +47,5 @@ mod streams_of_clusters;
 mod three_nodes;
 mod tls_between_nodes;
 mod versions;
+mod without_replica;
 mod work_queues;
