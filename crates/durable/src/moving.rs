@@ -17,7 +17,7 @@ use storage::{
 
 use crate::entry_reading::{location, read_references};
 use crate::reader::{self, Reader};
-use crate::stored::Stored;
+use crate::stored::{Span, Stored};
 
 /// A repair keeps about this many bytes of messages in memory.
 const REPAIR_BATCH_BYTES: u64 = 16 << 20;
@@ -118,6 +118,8 @@ pub struct Repair {
     files: Files,
     /// In order of queue and sequence number.
     located: std::vec::IntoIter<Stored>,
+    /// The live messages of the current batch.
+    batch: Vec<Span>,
     /// The messages at which a new run must start, in the same order.
     starts: Vec<(QueueKey, u64)>,
     queues: Vec<QueueId>,
@@ -136,6 +138,7 @@ impl Repair {
         Some(Self {
             files: Files::Corrupt { file, end },
             located: stored_of(&listed).into_iter(),
+            batch: Vec::new(),
             starts: starts.map(|(queue, part)| (QueueKey(queue.0), part.chunk.first)).collect(),
             queues: listed.iter().map(|listed| listed.queue).collect(),
             runs: Vec::new(),
@@ -151,6 +154,7 @@ impl Repair {
             bytes += u64::from(stored.chunk.bytes);
             batch.push(stored);
         }
+        self.batch = Span::list(batch.iter().flat_map(|stored| stored.live.iter().copied()));
         batch
     }
 
@@ -160,6 +164,12 @@ impl Repair {
     /// The write failed, or the new segment is unreadable.
     pub fn store(&mut self, reader: &Reader, mut messages: Vec<NewMessage>) -> Result<(), StorageError> {
         messages.sort_unstable_by_key(|message| (message.queue, message.sequence));
+        // A queue keeps every live message within a run, so a run must end at a message that is lost on all replicas.
+        let lost = Span::subtract(&self.batch, &Span::list(messages.iter().map(Span::of)));
+        if !lost.is_empty() {
+            self.starts.extend(lost.iter().map(|span| (QueueKey(span.queue.0), span.end)));
+            self.starts.sort_unstable();
+        }
         let mut previous = 0;
         for message in &mut messages {
             let run = self.starts.partition_point(|start| *start <= (message.queue, message.sequence));
