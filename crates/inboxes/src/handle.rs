@@ -85,6 +85,7 @@ pub struct ReadAhead {
 
 /// Where a stream consumer reads next.
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "most consumers read locally, and their state is boxed already")]
 pub enum ReadPosition {
     /// In this node's replica.
     Local(Reader),

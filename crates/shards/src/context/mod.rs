@@ -18,7 +18,7 @@ use replication::{DataLoss, Groups, Membership, MetadataHandle, Peers, ShardTabl
 use runtime::{Failure, Mailbox, MessageMemory, background, clock};
 use rustc_hash::FxHashSet;
 use tokio::sync::oneshot;
-use topology::{QueueRecord, ShardId};
+use topology::QueueRecord;
 
 use self::body_cache::BodyCache;
 use self::dead_letter_sources::DeadLetterSources;
