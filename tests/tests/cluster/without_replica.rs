@@ -295,19 +295,17 @@ fn any_node_backs_up_all_shards_that_have_a_majority() {
     assert_eq!(Wire::open(&target).ready("q0"), 1, "a queue that the backup lacks is not replaced");
 }
 
-/// Flips a byte of a message in all queue segments and log files of a node.
+/// Overwrites a byte of a message in a node's queue segments.
 fn corrupt(node: &Node, number: usize) {
-    let dir = node.data_dir();
-    let (end, mut found) = (&body(number).into_bytes()[BODY_BYTES - 20..], false);
-    for path in [files(&dir.join("segments"), ".segment"), files(&dir.join("log"), ".log")].concat() {
-        let bytes = fs::read(&path).expect("the file is readable");
-        if let Some(at) = bytes.windows(end.len()).position(|window| window == end) {
-            let file = File::options().write(true).open(&path).expect("the file is writable");
-            file.write_all_at(b"x", at as u64).expect("written");
-            found = true;
-        }
-    }
-    assert!(found, "the message is on disk");
+    let end = &body(number).into_bytes()[BODY_BYTES - 20..];
+    // Compaction can delete a file at any time.
+    let overwrite = |path: &Path| {
+        let at = fs::read(path).ok()?.windows(end.len()).position(|window| window == end)?;
+        File::options().write(true).open(path).ok()?.write_all_at(b"x", at as u64).ok()
+    };
+    eventually("the message is in a segment", || {
+        files(&node.data_dir().join("segments"), ".segment").iter().filter_map(|path| overwrite(path)).count() > 0
+    });
 }
 
 #[test]
