@@ -28,14 +28,6 @@ impl Admin {
         Ok(Some((status.first_offset, status.next_offset)))
     }
 
-    /// Checks that this node can read a stream from its own disk.
-    pub(crate) fn require_replica(&self, record: &QueueRecord) -> Result<(), AdminError> {
-        if !self.node.shards().is_remote_stream(record) {
-            return Ok(());
-        }
-        Err(AdminError::Unavailable(format!("stream '{}' has no replica on this node; use another node", record.name)))
-    }
-
     /// A page of a stream's messages: sequences are offsets. One that may only be so old begins where that is, without a look at what is before.
     pub(crate) async fn browse_stream(&self, record: &QueueRecord, browse: &Browse) -> Result<Page, AdminError> {
         if self.node.shards().is_remote_stream(record) {

@@ -29,7 +29,7 @@ impl ExchangeStateTransfer {
 
     /// Requests the state from all connected nodes, and waits for their responses.
     pub(crate) async fn fetch(&self, peers: &Peers) {
-        let others = peers.connected();
+        let others = peers.connected_without_standbys();
         others
             .iter()
             .for_each(|&member| peers.send(member, &NodeMessage::ExchangeStateSync(ExchangeStateSync::Request)));

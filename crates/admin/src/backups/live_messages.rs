@@ -439,9 +439,8 @@ impl Admin {
                 entries.retain(|entry| entry.name == name || !stays_queued(entry, decisions));
                 let (messages, bytes) = decisions.incoming(&entries);
                 let Some(max_bytes) = limits.max_length_bytes.filter(|_| messages > 0) else { continue };
-                self.require_replica(stream)?;
                 // Retention counts the size of the segments, and not only that of the bodies.
-                let status = self.node.shards().stream(stream).status();
+                let status = self.stream_status(stream).await?;
                 let size = status.bytes.saturating_add(bytes).saturating_add(decisions.plan.overhead_bytes);
                 if status.messages > 0 && size > max_bytes {
                     let name = name.escape_debug();

@@ -170,10 +170,7 @@ impl Admin {
             );
             let (counts, key) = (counts.next().unwrap_or_default(), (entry.vhost.as_str(), entry.name.as_str()));
             let messages = match entry.kind {
-                _ if record.id.is_stream() => {
-                    self.require_replica(&record)?;
-                    self.node.shards().stream(&record).status().messages
-                }
+                _ if record.id.is_stream() => self.stream_status(&record).await?.messages,
                 QueueKind::Delayed(_) => delayed[&key],
                 QueueKind::Queue | QueueKind::Stream => total(&counts),
             };

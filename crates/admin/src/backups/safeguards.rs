@@ -41,10 +41,19 @@ impl Admin {
     pub(super) async fn check_disk_space(&mut self, plan: &RestorePlan, report: &Report) -> anyhow::Result<()> {
         let accepted: BTreeSet<u64> = report.accepted.iter().copied().collect();
         let entries = plan.manifest.queues.iter().filter(|entry| accepted.contains(&entry.id));
-        let bytes = entries.map(|entry| plan.remaining(entry, report).1).fold(0, u64::saturating_add);
+        let sizes = entries.map(|entry| plan.remaining(entry, report).1);
+        let (total, largest) =
+            sizes.fold((0_u64, 0), |(total, largest), size| (total.saturating_add(size), size.max(largest)));
+        let (map, nodes) = (self.node.membership().shard_map(), self.node.membership().nodes());
+        let factor = map.rules().factor.filter(|_| map.is_partial());
+        let storing = nodes.iter().filter(|node| !node.is_standby).count().max(1) as u64;
+        // The shards of new queues are not known yet, so a node's share is an estimate.
+        let share =
+            factor.map_or(total, |it| (total / storing).saturating_mul(it as u64).saturating_add(largest).min(total));
         let working_bytes = WORKING_LOG_FILES * u64::from(self.node.shards().settings().log_file_bytes);
-        let needed = bytes.saturating_add(bytes.min(working_bytes));
         for node in self.node_figures().await {
+            let bytes = if nodes.iter().any(|it| it.is_standby && node["name"] == *it.name) { total } else { share };
+            let needed = bytes.saturating_add(bytes.min(working_bytes));
             let number = |field: &str| node.get(field).and_then(Value::as_u64);
             let Some((free, limit)) = number("disk_free").zip(number("disk_free_limit")) else { continue };
             let (name, available) = (node["name"].as_str().unwrap_or_default(), free.saturating_sub(limit));
@@ -73,8 +82,9 @@ impl Admin {
             let emptied: Vec<_> =
                 replaced.entries().filter(|it| it.vhost == name).filter_map(|it| self.target_of(plan, it)).collect();
             let figures = self.figures_of(&emptied).await;
+            let streams = self.node.shards().context().stream_statuses(&emptied).await;
             let sizes = emptied.iter().map(|record| match record.id.is_stream() {
-                true => self.node.shards().stream(record).status().bytes,
+                true => streams.get(&record.id).map_or(0, |it| it.bytes),
                 false => figures.get(&record.id).map_or(0, |it| it.ready_bytes + it.unacked_bytes),
             });
             let growth = added.saturating_sub(sizes.sum());

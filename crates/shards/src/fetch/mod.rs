@@ -75,6 +75,11 @@ pub(crate) fn possible_replicas(context: &ShardContext, shard: ShardId) -> Vec<M
     members
 }
 
+/// The epoch of this node's replica. A returning node can have an earlier one without knowing it.
+pub(crate) fn replica_epoch(context: &ShardContext, shard: ShardId) -> Option<u64> {
+    context.groups().status(shard).map(|view| cluster::epoch_of(view.term))
+}
+
 impl Fetcher {
     fn sources(&self) -> Vec<MemberId> {
         let (peers, replicas) = (self.context.peers(), possible_replicas(&self.context, self.shard_id));
@@ -94,7 +99,8 @@ impl Fetcher {
     }
 
     async fn request(&self, source: MemberId, wanted: Wanted) -> Option<Response> {
-        let encoded = Request { shard_id: self.shard_id, index: self.index, wanted }.encode();
+        let epoch = replica_epoch(&self.context, self.shard_id)?;
+        let encoded = Request { shard_id: self.shard_id, index: self.index, wanted, epoch }.encode();
         Response::decode(&request(&self.context, source, encoded).await?)
     }
 

@@ -19,6 +19,8 @@ pub(crate) struct Request {
     /// The requester's state includes the log up to this entry.
     pub(crate) index: u64,
     pub(crate) wanted: Wanted,
+    /// The epoch of that state. A replica of another epoch has other messages under the same numbers.
+    pub(crate) epoch: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -81,6 +83,9 @@ impl Request {
             }
             Wanted::Chunks { stream, offset } => put_all(&mut out, &[CHUNKS, stream.0, *offset]),
         }
+        if self.epoch > 0 {
+            varint::put(&mut out, self.epoch);
+        }
         out.into()
     }
 
@@ -92,7 +97,8 @@ impl Request {
             CHUNKS => Wanted::Chunks { stream: QueueId(varint::take(input)?), offset: varint::take(input)? },
             _ => return None,
         };
-        input.is_empty().then_some(Self { shard_id, index, wanted })
+        let epoch = if input.is_empty() { 0 } else { varint::take(input)? };
+        input.is_empty().then_some(Self { shard_id, index, wanted, epoch })
     }
 }
 
@@ -182,8 +188,11 @@ mod tests {
             (Wanted::Chunks { stream: QueueId(7), offset: 5 }, &[3, 9, 1, 7, 5]),
         ];
         for (wanted, bytes) in cases {
-            let request = Request { shard_id: ShardId(3), index: 9, wanted };
+            let request = Request { shard_id: ShardId(3), index: 9, wanted, epoch: 0 };
             assert_eq!(request.encode(), bytes);
+            let recovered = Request { epoch: 2, ..request.clone() };
+            assert_eq!(recovered.encode(), [bytes, &[2]].concat());
+            assert_eq!(Request::decode(&recovered.encode()), Some(recovered));
             assert_eq!(Request::decode(bytes), Some(request));
             assert!((0..bytes.len()).all(|length| Request::decode(&bytes[..length]).is_none()));
         }

@@ -16,7 +16,7 @@ use topology::ShardId;
 use super::stream_repair::serve_chunks;
 use crate::context::blocking;
 use crate::fetch::protocol::{Data, Request, Response, Wanted};
-use crate::fetch::streams;
+use crate::fetch::{replica_epoch, streams};
 use crate::shards::Shards;
 
 /// A response has about this many bytes of messages, so that other traffic between the nodes is not delayed.
@@ -54,7 +54,8 @@ pub(crate) async fn serve(shards: Arc<Shards>) {
 }
 
 async fn respond(shards: &Shards, request: &[u8]) -> Option<Response> {
-    let Request { shard_id, index, wanted } = Request::decode(request)?;
+    let Request { shard_id, index, wanted, epoch } = Request::decode(request)?;
+    replica_epoch(shards, shard_id).filter(|own| *own == epoch)?;
     let state = shards
         .with_replica(shard_id, |replica| (replica.state().applied >= index, replica.transfers().is_catching_up()));
     // A replica that is behind, but follows the log, may have the data in entries that it has not applied yet.

@@ -12,9 +12,10 @@ use bytes::Bytes;
 use queue::QueueId;
 use replication::PeerRequest;
 use stream::{Defect, Patched, Stream, Supply};
+use topology::ShardId;
 
 use crate::context::integrity_state::Subject;
-use crate::fetch::{Fetcher, possible_replicas};
+use crate::fetch::{Fetcher, possible_replicas, replica_epoch};
 use crate::shards::Shards;
 
 /// How long a node may take to send chunks before the next node is asked. Readers wait meanwhile.
@@ -101,8 +102,8 @@ async fn patch_from_any_node(
     defect: Defect,
 ) -> io::Result<Option<Defect>> {
     let peers = shards.peers();
-    let request = PeerRequest::StreamChunks([id.to_le_bytes(), defect.offset.to_le_bytes()].concat().into());
-    let shard = shards.directory().queue_record(QueueId(id)).and_then(|record| record.location.shard());
+    let request = [id, defect.offset, epoch_of_stream(shards, id)].map(u64::to_le_bytes).concat();
+    let (request, shard) = (PeerRequest::StreamChunks(request.into()), shard_of(shards, id));
     let replicas = shard.map_or_else(|| peers.members(), |shard| possible_replicas(shards, shard));
     for member in peers.connected().into_iter().filter(|member| replicas.contains(member)) {
         let response = tokio::time::timeout(FETCH_TIMEOUT, peers.request(member, request.clone())).await;
@@ -118,7 +119,8 @@ async fn patch_from_any_node(
 
 /// Answers the request of another node.
 pub(crate) async fn serve_chunks(shards: &Shards, request: &[u8]) -> Bytes {
-    let wanted = decode_request(request).and_then(|(id, offset)| Some((shards.store().streams().find(id)?, offset)));
+    let request = decode_request(request).filter(|(id, _, epoch)| *epoch == epoch_of_stream(shards, *id));
+    let wanted = request.and_then(|(id, offset, _)| Some((shards.store().streams().find(id)?, offset)));
     let Some((stream, offset)) = wanted else { return Bytes::new() };
     let chunks = blocking(&stream, move |stream| stream.intact_chunks(offset)).await;
     chunks
@@ -127,9 +129,18 @@ pub(crate) async fn serve_chunks(shards: &Shards, request: &[u8]) -> Bytes {
         .into()
 }
 
-fn decode_request(request: &[u8]) -> Option<(u64, u64)> {
-    let (id, rest) = request.split_first_chunk()?;
-    Some((u64::from_le_bytes(*id), u64::from_le_bytes(*rest.first_chunk()?)))
+/// The stream, the offset and the epoch. Earlier releases send no epoch.
+fn decode_request(request: &[u8]) -> Option<(u64, u64, u64)> {
+    let mut numbers = request.as_chunks().0.iter().copied().map(u64::from_le_bytes);
+    Some((numbers.next()?, numbers.next()?, numbers.next().unwrap_or(0)))
+}
+
+fn shard_of(shards: &Shards, stream: u64) -> Option<ShardId> {
+    shards.directory().queue_record(QueueId(stream))?.location.shard()
+}
+
+fn epoch_of_stream(shards: &Shards, stream: u64) -> u64 {
+    shard_of(shards, stream).and_then(|shard| replica_epoch(shards, shard)).unwrap_or(0)
 }
 
 /// Runs disk I/O on a background thread.
