@@ -1,14 +1,17 @@
 //! Runs the model-based random test against a binary or against running brokers.
 //!
 //! ```text
-//! model [--nodes 1|3|5] [--address HOST:PORT]... [--seed FIRST] [--seeds COUNT] [--seconds LIMIT] [--repeat]
+//! model [--nodes COUNT] [--partial] [--standby]
+//!       [--address HOST:PORT]... [--seed FIRST] [--seeds COUNT] [--seconds LIMIT] [--repeat]
 //!       [--timeout SECONDS] [--faults [all|quick|KIND]] [--strict] [--rabbitmq] [--whole-messages]
 //!       [--tiny-budget] [--deliver-before-sync] [--keep-going] [--histories DIRECTORY]
 //! ```
 //!
 //! | Option | Meaning |
 //! |---|---|
-//! | `--nodes` | Starts this many nodes of the binary in `WARRENMQ_BIN`. The default is 1. |
+//! | `--nodes` | Starts this many nodes of the binary in `WARRENMQ_BIN`. The default is 1, and a cluster has 3 to 9. |
+//! | `--partial` | Keeps three replicas per shard, and adds the faults that move them. More than five nodes imply it. |
+//! | `--standby` | Adds a standby to the cluster. |
 //! | `--address` | Uses a running node instead, for example RabbitMQ. Repeat the option for each node of a cluster. |
 //! | `--seed` | The first seed. The default is random. |
 //! | `--seeds`, `--seconds` | The run ends at the first of these limits. The default is 60 seconds. |
@@ -59,8 +62,8 @@ fn parse(words: impl Iterator<Item = String>) -> Result<Arguments, String> {
         let number = |text: String| text.parse::<u64>().map_err(|_| format!("{option} needs a number, not '{text}'"));
         match option.as_str() {
             "--nodes" => match number(value()?)? {
-                count @ (1 | 3 | 5) => arguments.nodes = Some(count as usize),
-                _ => return Err("--nodes must be 1, 3 or 5".to_owned()),
+                count @ (1 | 3..=9) => arguments.nodes = Some(count as usize),
+                _ => return Err("--nodes must be 1, or 3 to 9".to_owned()),
             },
             "--address" => {
                 let address = value()?.to_socket_addrs().ok().and_then(|mut addresses| addresses.next());
@@ -71,6 +74,8 @@ fn parse(words: impl Iterator<Item = String>) -> Result<Arguments, String> {
             "--seconds" => arguments.seconds = Some(number(value()?)?),
             "--timeout" => arguments.options.timeout = Duration::from_secs(number(value()?)?),
             "--histories" => arguments.histories = Some(value()?.into()),
+            "--partial" => arguments.options.partial = true,
+            "--standby" => arguments.options.standby = true,
             "--repeat" => arguments.repeat = true,
             "--rabbitmq" => arguments.options.rabbitmq = true,
             "--tiny-budget" => arguments.options.tiny_budget = true,
@@ -88,7 +93,18 @@ fn parse(words: impl Iterator<Item = String>) -> Result<Arguments, String> {
     if let Some(selection) =
         arguments.faults.filter(|selection| selection.needs_cluster() && arguments.nodes <= Some(1))
     {
-        return Err(format!("--faults {selection} needs --nodes 3 or --nodes 5"));
+        return Err(format!("--faults {selection} needs --nodes 3 or more"));
+    }
+    arguments.options.partial |= arguments.nodes > Some(5);
+    let Options { partial, standby, .. } = arguments.options;
+    if partial && arguments.nodes < Some(4) || standby && arguments.nodes < Some(3) {
+        return Err("--partial needs --nodes 4 or more, and --standby needs --nodes 3 or more".to_owned());
+    }
+    if let Some(selection) = arguments.faults.filter(|selection| !selection.suits_replication(partial)) {
+        return Err(format!(
+            "--faults {selection} {}",
+            if partial { "needs full replication" } else { "needs --partial" }
+        ));
     }
     Ok(arguments)
 }

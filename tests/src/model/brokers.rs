@@ -4,6 +4,7 @@ use super::Options;
 use super::faults::{self, Context, Injection};
 use super::history::{Fault, FaultKind, History, NEVER, Rule, Violation};
 use super::member::{Endpoint, Member, Membership, NAMES};
+use super::placement;
 use super::proxy::Proxies;
 use super::scenarios::Markers;
 use crate::cluster::free_address;
@@ -19,9 +20,12 @@ const NEW_LEADER: &str = "term=";
 
 /// One broker or one cluster.
 pub struct Brokers {
+    /// The nodes that serve clients.
     addresses: Vec<SocketAddr>,
-    /// Empty if the test does not control the nodes.
+    /// Those nodes, followed by the standby. Empty if the test does not control the nodes.
     members: Vec<Member>,
+    /// See [`Options::partial`].
+    is_partial: bool,
     proxies: Proxies,
     /// Holds the data directories. It is dropped after the nodes.
     _directory: Option<TempDir>,
@@ -30,27 +34,34 @@ pub struct Brokers {
 impl Brokers {
     /// Nodes that are already running and accept the user `guest`. Runs do not restart them or read their logs.
     pub fn running(addresses: Vec<SocketAddr>) -> Brokers {
-        Brokers { addresses, members: Vec::new(), proxies: Proxies::direct(Vec::new()), _directory: None }
+        Brokers {
+            addresses,
+            members: Vec::new(),
+            is_partial: false,
+            proxies: Proxies::direct(Vec::new()),
+            _directory: None,
+        }
     }
 
-    /// Starts one node, or a cluster of up to five.
+    /// Starts one node, or a cluster of up to nine and its standby.
     pub fn start(nodes: usize, options: Options) -> Brokers {
         let directory = tempfile::Builder::new().prefix("warrenmq-model-").tempdir().expect("a temporary directory");
         let secret = &directory.path().join("secret");
         std::fs::write(secret, "the secret of a test cluster").expect("the secret is written");
-        let targets: Vec<_> = (0..nodes).map(|_| free_address()).collect();
+        let targets: Vec<_> = (0..nodes + usize::from(options.standby)).map(|_| free_address()).collect();
         let proxies =
             if options.faults.is_some() { Proxies::start(targets.clone()) } else { Proxies::direct(targets.clone()) };
         let members: Vec<Member> = thread::scope(|scope| {
             let starting = targets.into_iter().zip(NAMES).map(|(listen, name)| {
-                let membership = (nodes > 1).then_some(Membership { listen, proxies: &proxies, secret });
+                let is_standby = name == NAMES[nodes];
+                let membership = (nodes > 1).then_some(Membership { listen, proxies: &proxies, secret, is_standby });
                 let directory = directory.path();
                 scope.spawn(move || Member::start(directory, name, membership, options))
             });
             starting.collect::<Vec<_>>().into_iter().map(|thread| thread.join().expect("the node starts")).collect()
         });
-        let addresses = members.iter().map(|member| member.endpoint.amqp).collect();
-        let brokers = Brokers { addresses, members, proxies, _directory: Some(directory) };
+        let addresses = members[..nodes].iter().map(|member| member.endpoint.amqp).collect();
+        let brokers = Brokers { addresses, members, is_partial: options.partial, proxies, _directory: Some(directory) };
         brokers.await_connected();
         brokers
     }
@@ -59,9 +70,9 @@ impl Brokers {
         self.addresses.clone()
     }
 
-    /// The nodes that the test controls.
+    /// The nodes that the test controls and that serve clients.
     pub(super) fn endpoints(&self) -> Vec<Endpoint> {
-        self.members.iter().map(|member| member.endpoint.clone()).collect()
+        self.members.iter().take(self.addresses.len()).map(|member| member.endpoint.clone()).collect()
     }
 
     /// The log of each node.
@@ -81,9 +92,17 @@ impl Brokers {
     /// Applies faults to different nodes at the same time, and returns when all have ended and the nodes are connected.
     /// Panics if a node does not stop cleanly or does not recover.
     pub(super) fn inject(&mut self, group: &[Injection], markers: Markers<'_>) {
-        let context = Context { endpoints: &self.endpoints(), proxies: &self.proxies, markers };
+        let (members, is_partial) = (self.members.len(), self.is_partial);
+        let context = Context { endpoints: &self.endpoints(), members, is_partial, proxies: &self.proxies, markers };
         faults::apply(group, &mut self.members, context);
         self.await_connected();
+    }
+
+    /// Checks that the moves end after the last fault, and that the standby catches up.
+    pub(super) fn verify_placement(&self, options: Options) -> Option<Violation> {
+        let endpoints = Some(self.endpoints()).filter(|_| options.partial || options.standby)?;
+        let result = placement::await_completion(&endpoints, self.members.len(), options);
+        result.err().map(|text| Violation { rule: Rule::Placement, text })
     }
 
     /// The panics that the nodes have logged, and the nodes that have exited.

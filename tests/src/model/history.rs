@@ -252,6 +252,14 @@ pub enum FaultKind {
     MistakenRecovery,
     /// The node is stopped and removed from the cluster, and a new node joins in its place.
     Replacement,
+    /// `shrink` moves the node's replicas away, and `grow` brings replicas back. It can interrupt the moves.
+    Shrink,
+    /// `rebalance` is run on the node.
+    Rebalance,
+    /// The node is killed, and stays down until its replicas have been rebuilt on other nodes.
+    Absence,
+    /// The node is shrunk, stopped and removed from the cluster. A new node joins later.
+    Departure,
     /// The node stopped responding for long enough that its peers noticed. An overloaded machine causes this.
     Stall,
     /// The cluster elected a leader. An overloaded machine causes this, and no node loses its state.
@@ -261,8 +269,13 @@ pub enum FaultKind {
 impl FaultKind {
     /// Whether the node loses its copy of the data, or a part of it.
     pub fn destroys_data(self) -> bool {
-        use FaultKind::{BadBlocks, BitRot, Corruption, Replacement, Wipe};
-        matches!(self, Wipe | Corruption | BitRot | BadBlocks | Replacement) || self.stops_all_nodes()
+        use FaultKind::{BadBlocks, BitRot, Corruption, Departure, Replacement, Wipe};
+        matches!(self, Wipe | Corruption | BitRot | BadBlocks | Replacement | Departure) || self.stops_all_nodes()
+    }
+
+    /// Whether it only moves replicas and leaders. That explains no lost message, no nack and no cancelled consumer.
+    pub fn is_online_operation(self) -> bool {
+        matches!(self, FaultKind::Shrink | FaultKind::Rebalance)
     }
 
     /// Whether the fault includes a restart of the whole cluster.
@@ -290,6 +303,7 @@ impl Fault {
     pub fn affects(&self, node: usize) -> bool {
         match self.kind {
             FaultKind::Election | FaultKind::ClockStep | FaultKind::ClockSkew => false,
+            kind if kind.is_online_operation() => false,
             FaultKind::Partition { peer, .. } | FaultKind::Reset { peer } => self.node == node || peer == node,
             kind => self.node == node || kind.stops_all_nodes(),
         }
@@ -321,6 +335,8 @@ pub enum Rule {
     Exclusivity,
     /// The broker sent a frame that the protocol does not allow at that point.
     Protocol,
+    /// The shards did not reach their target nodes after the last fault, or a standby has a vote.
+    Placement,
     /// A node panicked, exited or did not start.
     Crash,
 }

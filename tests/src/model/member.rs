@@ -12,11 +12,24 @@ use std::path::{Path, PathBuf};
 use std::process::Output;
 
 /// The names of the nodes. A name without a host would differ between a node with a list of peers and one without.
-pub(super) const NAMES: [&str; 5] = ["a@localhost", "b@localhost", "c@localhost", "d@localhost", "e@localhost"];
+pub(super) const NAMES: [&str; 10] = [
+    "a@localhost",
+    "b@localhost",
+    "c@localhost",
+    "d@localhost",
+    "e@localhost",
+    "f@localhost",
+    "g@localhost",
+    "h@localhost",
+    "i@localhost",
+    "j@localhost",
+];
 /// The default of 10 seconds closes connections when an overloaded machine does not schedule the test.
 const CONFIG: &str = "handshake_timeout = 600000\n";
 /// See [`super::Options::small_log`]. The low limit of free space lets a small disk fill up.
 const SMALL_LOG: &str = "message_log.file_size = 1MiB\nmessage_log.budget = 2MiB\ndisk_free_limit.absolute = 3MB\n";
+/// See [`super::Options::partial`]. Half of the faults last long enough to start moves, and the longest ones cancel moves.
+const PARTIAL: &str = "cluster.replication_factor = 3\ncluster.replace_after = 3000\ncluster.lost_after = 5000\n";
 /// Log files are preallocated, so only the start of a file is likely to hold data.
 const CORRUPTED_PREFIX_BYTES: u64 = 200_000;
 
@@ -61,8 +74,12 @@ impl Endpoint {
 
     /// Waits until this node reports that all `nodes` have all data.
     pub(super) fn await_replicas(&self, nodes: usize) {
-        let status = || String::from_utf8_lossy(&self.run("ctl", &["cluster_status"]).stdout).into_owned();
-        eventually("all nodes have all data", || nodes == 1 || status().matches("has all data").count() == nodes);
+        eventually("all nodes have all data", || nodes == 1 || self.current_nodes() == nodes);
+    }
+
+    /// The number of nodes that have all data of their shards, according to this node.
+    pub(super) fn current_nodes(&self) -> usize {
+        String::from_utf8_lossy(&self.run("ctl", &["cluster_status"]).stdout).matches("has all data").count()
     }
 
     /// Removes a stopped node from the cluster. An earlier attempt may have done so after it timed out.
@@ -77,6 +94,7 @@ pub(super) struct Membership<'a> {
     pub(super) listen: SocketAddr,
     pub(super) proxies: &'a Proxies,
     pub(super) secret: &'a Path,
+    pub(super) is_standby: bool,
 }
 
 /// A node. Its process can have exited.
@@ -101,11 +119,13 @@ impl Member {
         let early = if options.deliver_before_sync { "classic_queue.deliver_before_sync = true\n" } else { "" };
         let budget = if options.tiny_budget { "body_budget.absolute = 1\n" } else { "" };
         let log = if options.small_log { SMALL_LOG } else { "" };
-        let config = format!("{CONFIG}{early}{budget}{log}{}", endpoint.listeners());
+        let partial = if options.partial { PARTIAL } else { "" };
+        let standby = if membership.as_ref().is_some_and(|it| it.is_standby) { "cluster.standby = true\n" } else { "" };
+        let config = format!("{CONFIG}{early}{budget}{log}{partial}{standby}{}", endpoint.listeners());
         let mut setup = Setup { config: Some(config), port: endpoint.amqp.port(), ..Setup::on(&endpoint.data_dir) };
         let secret = membership.as_ref().map(|membership| membership.secret.to_owned());
         setup.environment.push(("RABBITMQ_ENABLED_PLUGINS".into(), "rabbitmq_stomp,rabbitmq_mqtt".into()));
-        if let Some(Membership { listen, proxies, secret }) = membership {
+        if let Some(Membership { listen, proxies, secret, .. }) = membership {
             let words = ["--node-name", name, "--cluster-listen", &listen.to_string(), "--peers", &proxies.peers()];
             setup.arguments.extend(words.map(Into::into));
             setup.arguments.extend(["--cluster-secret-file".into(), secret.into()]);

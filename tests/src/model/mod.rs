@@ -22,6 +22,7 @@ mod faults;
 pub mod history;
 mod member;
 pub mod message;
+mod placement;
 mod profile;
 pub mod proxy;
 mod scenarios;
@@ -77,6 +78,10 @@ pub struct Options {
     pub tiny_budget: bool,
     /// Whether the nodes have log files of 1 MiB, so that they switch files, compact and catch up from snapshots during a run.
     pub small_log: bool,
+    /// Whether each shard has three replicas, whatever the number of nodes. It needs at least four nodes.
+    pub partial: bool,
+    /// Whether the cluster has a standby in addition to its nodes. No client connects to it.
+    pub standby: bool,
 }
 
 impl Options {
@@ -104,6 +109,8 @@ impl Default for Options {
             deliver_before_sync: false,
             tiny_budget: false,
             small_log: false,
+            partial: false,
+            standby: false,
         }
     }
 }
@@ -186,6 +193,7 @@ pub fn run(brokers: &mut Brokers, seed: u64, options: Options) -> Report {
     let is_running = brokers.crashes().is_empty();
     let verified = is_running.then(|| scenarios.verify(&mut scenario_random, options.timeout));
     let (claims, contradictions) = verified.unwrap_or_default();
+    violations.extend(is_running.then(|| brokers.verify_placement(options)).flatten());
     violations.extend(contradictions.into_iter().chain(brokers.crashes()));
     violations.sort_by_key(|violation| violation.rule);
     Report { seed, violations, history: clients.history, claims, profile }
@@ -203,7 +211,10 @@ pub fn assert_passes(brokers: &mut Brokers, seed: u64, options: Options, directo
     let faults = options.faults.map(|selection| format!(" --faults {selection}")).unwrap_or_default();
     let early = if options.deliver_before_sync { " --deliver-before-sync" } else { "" };
     let budget = if options.tiny_budget { " --tiny-budget" } else { "" };
-    let arguments = format!("--nodes {} --seed {seed}{faults}{early}{budget}", brokers.addresses().len());
+    let partial = if options.partial { " --partial" } else { "" };
+    let standby = if options.standby { " --standby" } else { "" };
+    let nodes = brokers.addresses().len();
+    let arguments = format!("--nodes {nodes}{partial}{standby} --seed {seed}{faults}{early}{budget}");
     println!("{arguments}");
     let report = run(brokers, seed, options);
     if !report.violations.is_empty() {

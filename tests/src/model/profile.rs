@@ -94,6 +94,10 @@ pub(super) struct Profile {
     pub(super) faults: Option<FaultSelection>,
     /// See [`Options::small_log`].
     pub(super) small_log: bool,
+    /// See [`Options::partial`].
+    pub(super) partial: bool,
+    /// See [`Options::standby`].
+    pub(super) standby: bool,
     /// See [`Options::rabbitmq`].
     pub(super) rabbitmq: bool,
 }
@@ -130,6 +134,8 @@ impl Profile {
             restart: random.percent(20),
             faults: options.faults,
             small_log: options.small_log,
+            partial: options.partial,
+            standby: options.standby,
             rabbitmq: options.rabbitmq,
         }
     }

@@ -126,7 +126,8 @@ impl<'a> Model<'a> {
 
     /// Whether a node was unhealthy at some time in this period.
     pub(super) fn has_fault(&self, from: Time, to: Time) -> bool {
-        self.history.faults.iter().any(|fault| fault.from <= to && from <= fault.to)
+        let mut faults = self.history.faults.iter().filter(|fault| !fault.kind.is_online_operation());
+        faults.any(|fault| fault.from <= to && from <= fault.to)
     }
 
     /// Whether a queue can have restarted or changed its leader in this period.

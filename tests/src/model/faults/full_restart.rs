@@ -48,8 +48,9 @@ fn zero_tail_of_single_node(member: &mut Member, context: Context<'_>) {
 
 /// Makes `victim` lose confirmed entries that a minority never received. Together they are a majority, and they start first.
 fn shorten_log(kind: FaultKind, members: &mut [Member], victim: usize, context: Context<'_>) {
-    let (nodes, endpoint) = (members.len(), &context.endpoints[victim]);
-    let is_lagging = |node: usize| (1..=nodes / 2).contains(&((node + nodes - victim) % nodes));
+    let (nodes, endpoint) = (context.endpoints.len(), &context.endpoints[victim]);
+    let is_lagging =
+        |node: usize| node < nodes && (1..=context.minority()).contains(&((node + nodes - victim) % nodes));
     let (snapshot, recorded_end) = (endpoint.data_dir.with_extension("snapshot"), endpoint.data_dir.join("log/end"));
     if kind == FaultKind::RestoredSnapshot {
         members[victim].node.freeze_while(|| copy_directory(&endpoint.data_dir, &snapshot));
@@ -81,7 +82,7 @@ fn shorten_log(kind: FaultKind, members: &mut [Member], victim: usize, context: 
         }
         member.node.restart();
     });
-    endpoint.await_replicas(nodes);
+    endpoint.await_replicas(context.members);
 }
 
 fn copy_directory(from: &Path, to: &Path) {
@@ -92,9 +93,9 @@ fn copy_directory(from: &Path, to: &Path) {
 /// Starts a minority first, with empty disks. A node with a list of peers must wait for the others. A node without one creates a
 /// provisional cluster, and must hand over the messages that it has confirmed.
 fn wipe_minority(members: &mut [Member], first: usize, context: Context<'_>, random: &mut Random) {
-    let nodes = members.len();
-    let (wiped, is_listed) = (1 + random.below(nodes as u64 / 2) as usize, random.percent(40));
-    let is_wiped = |node: usize| (node + nodes - first) % nodes < wiped;
+    let nodes = context.endpoints.len();
+    let (wiped, is_listed) = (1 + random.below(context.minority() as u64) as usize, random.percent(40));
+    let is_wiped = |node: usize| node < nodes && (node + nodes - first) % nodes < wiped;
     context.markers.publish(&context.endpoints[first]);
     in_parallel(members, |node, member| if is_wiped(node) { member.wipe() } else { member.node.kill() });
     let setups: Vec<_> = members.iter().map(|member| member.node.setup().clone()).collect();
@@ -121,5 +122,5 @@ fn wipe_minority(members: &mut [Member], first: usize, context: Context<'_>, ran
         member.stop();
         member.node.restart_as(setups[node].clone()).expect("the node starts with its list of peers");
     }
-    context.endpoints[first].await_replicas(nodes);
+    context.endpoints[first].await_replicas(context.members);
 }

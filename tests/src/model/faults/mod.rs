@@ -3,6 +3,7 @@
 mod corruption;
 mod full_restart;
 mod log_file;
+mod moves;
 mod one_node;
 pub(super) mod plan;
 mod small_disk;
@@ -36,9 +37,26 @@ pub(super) type Group = Vec<Injection>;
 /// What a fault can use besides the nodes' processes and disks.
 #[derive(Clone, Copy)]
 pub(super) struct Context<'a> {
+    /// The nodes that serve clients.
     pub(super) endpoints: &'a [Endpoint],
+    /// The number of nodes, including the standby.
+    pub(super) members: usize,
+    /// See [`super::Options::partial`].
+    pub(super) is_partial: bool,
     pub(super) proxies: &'a Proxies,
     pub(super) markers: Markers<'a>,
+}
+
+impl<'a> Context<'a> {
+    /// Another node that serves clients.
+    fn peer_of(self, node: usize) -> &'a Endpoint {
+        &self.endpoints[(node + 1) % self.endpoints.len()]
+    }
+
+    /// The most nodes that are a minority of every shard.
+    fn minority(self) -> usize {
+        if self.is_partial { 1 } else { self.endpoints.len() / 2 }
+    }
 }
 
 /// Applies a group of faults, and returns when all have ended.
@@ -97,7 +115,8 @@ impl Faults {
 
     /// Whether a fault in progress closes the node's listeners.
     pub(super) fn is_down(&self, node: usize) -> bool {
-        let closes = |kind| matches!(kind, FaultKind::Restart | FaultKind::Kill | FaultKind::Wipe | FaultKind::Drain);
+        use FaultKind::{Absence, Drain, Kill, Restart, Wipe};
+        let closes = |kind| matches!(kind, Restart | Kill | Wipe | Drain | Absence);
         self.current.iter().any(|fault| fault.node == node && closes(fault.kind))
     }
 

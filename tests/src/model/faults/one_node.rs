@@ -1,7 +1,7 @@
 //! The faults of one node, which can overlap with faults of other nodes.
 
 use super::log_file::LogFile;
-use super::{Context, Injection, corruption, small_disk};
+use super::{Context, Injection, corruption, moves, small_disk};
 use crate::eventually;
 use crate::model::history::{FaultKind, Rule};
 use crate::model::member::{Member, NAMES};
@@ -18,7 +18,7 @@ const FULL_DISK_BYTES: i64 = 1;
 
 /// Applies one fault, and ends it after its duration.
 pub(super) fn apply(injection: Injection, member: &mut Member, context: Context<'_>) {
-    let (Injection { kind, node, delay, duration, seed }, Context { endpoints, proxies, markers }) =
+    let (Injection { kind, node, delay, duration, seed }, Context { members, proxies, markers, .. }) =
         (injection, context);
     let random = &mut Random::new(seed);
     let clock_error = CLOCK_ERROR_SECONDS * random.one_of(&[1, 1, -1]);
@@ -35,7 +35,7 @@ pub(super) fn apply(injection: Injection, member: &mut Member, context: Context<
     sleep(delay);
     match kind {
         FaultKind::Pause => member.node.freeze(duration),
-        FaultKind::Isolation => partition((0..endpoints.len()).flat_map(|peer| [(node, peer), (peer, node)]).collect()),
+        FaultKind::Isolation => partition((0..members).flat_map(|peer| [(node, peer), (peer, node)]).collect()),
         FaultKind::Partition { peer, one_way: true } => partition(vec![(node, peer)]),
         FaultKind::Partition { peer, one_way: false } => partition(vec![(node, peer), (peer, node)]),
         FaultKind::Reset { peer } => proxies.reset(node, peer, random.percent(50)),
@@ -62,9 +62,14 @@ pub(super) fn apply(injection: Injection, member: &mut Member, context: Context<
         }
         FaultKind::SmallDisk => small_disk::apply(member, node, context),
         FaultKind::BitRot => corruption::bit_rot(&member.endpoint, random),
-        FaultKind::BadBlocks if endpoints.len() == 1 => corruption::transient_bad_blocks(member, duration, random),
-        FaultKind::BadBlocks => corruption::bad_blocks(member, endpoints.len(), random),
+        FaultKind::BadBlocks if members == 1 => corruption::transient_bad_blocks(member, duration, random),
+        FaultKind::BadBlocks => corruption::bad_blocks(member, members, random),
         FaultKind::MistakenRecovery => recover_by_mistake(member, context, random),
+        FaultKind::Shrink => moves::shrink_and_grow(member, node, duration),
+        // The command fails while a node is down.
+        FaultKind::Rebalance => _ = member.endpoint.ctl(&["rebalance", "all", "--timeout", "5"]),
+        FaultKind::Absence => moves::stay_absent(member, node, context),
+        FaultKind::Departure => moves::leave_and_join(member, node, duration, context),
         FaultKind::Drain => {
             // The command fails if no other node can take over.
             member.endpoint.ctl(&["drain", "--timeout", "5"]);
@@ -78,8 +83,7 @@ pub(super) fn apply(injection: Injection, member: &mut Member, context: Context<
                 _ => member.stop(),
             }
             if kind == FaultKind::Replacement {
-                let peer = &endpoints[(node + 1) % endpoints.len()];
-                eventually("the node is removed", || peer.forget(NAMES[node]));
+                eventually("the node is removed", || context.peer_of(node).forget(NAMES[node]));
             }
             sleep(duration);
             if kind.destroys_data() {
@@ -96,7 +100,7 @@ pub(super) fn apply(injection: Injection, member: &mut Member, context: Context<
 
 /// Runs `warrenmq recover` on a stopped node, with and without the secret, and with an intact and a corrupt log.
 fn recover_by_mistake(member: &mut Member, context: Context<'_>, random: &mut Random) {
-    member.endpoint.await_replicas(context.endpoints.len());
+    member.endpoint.await_replicas(context.members);
     if random.percent(50) {
         member.stop();
     } else {
@@ -105,7 +109,9 @@ fn recover_by_mistake(member: &mut Member, context: Context<'_>, random: &mut Ra
     let secret = member.secret.as_deref().and_then(|path| path.to_str()).expect("the node is in a cluster");
     let recover = |log: &str| {
         for words in [&["--yes", "--cluster-secret-file", secret][..], &["--yes"]] {
-            let status = member.endpoint.run("recover", words).status;
+            // Otherwise the missing shards would be a reason to refuse.
+            let words = [words, if context.is_partial { &["--accept-loss"] } else { &[] }].concat();
+            let status = member.endpoint.run("recover", &words).status;
             if status.code() != Some(1) {
                 let text =
                     format!("recover {words:?} on {log} log was not refused beside a running majority: {status}");

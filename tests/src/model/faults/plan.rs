@@ -2,9 +2,9 @@
 
 use super::{Group, Injection};
 use crate::model::history::FaultKind::{
-    self, BadBlocks, BitRot, ClockAtStartup, ClockSkew, ClockStep, Corruption, Drain, FullDisk, Isolation, Kill,
-    MistakenRecovery, Partition, Pause, Replacement, Reset, Restart, RestoredSnapshot, SlowDisk, SmallDisk, TornTail,
-    Wipe, WipedMinority, ZeroedTail,
+    self, Absence, BadBlocks, BitRot, ClockAtStartup, ClockSkew, ClockStep, Corruption, Departure, Drain, FullDisk,
+    Isolation, Kill, MistakenRecovery, Partition, Pause, Rebalance, Replacement, Reset, Restart, RestoredSnapshot,
+    Shrink, SlowDisk, SmallDisk, TornTail, Wipe, WipedMinority, ZeroedTail,
 };
 use crate::random::Random;
 use std::fmt;
@@ -24,6 +24,29 @@ const OVERLAP_PERCENT: u64 = 40;
 /// The largest number of faults in a run, not counting those that overlap with them.
 const MAX_FAULTS: u64 = 3;
 
+/// The properties of a cluster that decide which faults it can have.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::model) struct Layout {
+    /// The number of nodes that serve clients. The standby has this index.
+    pub(in crate::model) nodes: usize,
+    pub(in crate::model) small_log: bool,
+    pub(in crate::model) partial: bool,
+    pub(in crate::model) standby: bool,
+}
+
+impl Layout {
+    fn members(self) -> usize {
+        self.nodes + usize::from(self.standby)
+    }
+
+    fn permits(self, node: usize, kind: FaultKind) -> bool {
+        (self.nodes > 1 || !needs_cluster(kind))
+            && (self.small_log || kind != SmallDisk)
+            && suits_replication(kind, self.partial)
+            && (node < self.nodes || suits_standby(kind))
+    }
+}
+
 /// The kinds of faults that runs inject.
 #[derive(Clone, Copy, Debug)]
 pub enum FaultSelection {
@@ -41,6 +64,11 @@ impl FaultSelection {
         matches!(self, FaultSelection::Only(kind) if needs_cluster(kind))
     }
 
+    /// Whether the selection has a fault for a cluster with this value of [`Options::partial`](crate::model::Options::partial).
+    pub fn suits_replication(self, partial: bool) -> bool {
+        !matches!(self, FaultSelection::Only(kind) if !suits_replication(kind, partial))
+    }
+
     /// Whether the nodes of a seed have a small log. A quick run never does, and a small disk always does.
     pub(in crate::model) fn has_small_log(self, seed: u64) -> bool {
         match self {
@@ -53,7 +81,9 @@ impl FaultSelection {
     fn includes(self, kind: FaultKind) -> bool {
         match self {
             FaultSelection::All => true,
-            FaultSelection::Quick => !matches!(kind, ClockSkew | SmallDisk | TornTail | ZeroedTail | WipedMinority),
+            FaultSelection::Quick => {
+                !matches!(kind, ClockSkew | SmallDisk | TornTail | ZeroedTail | WipedMinority | Absence | Departure)
+            }
             FaultSelection::Only(only) => discriminant(&only) == discriminant(&kind),
         }
     }
@@ -86,7 +116,7 @@ impl FromStr for FaultSelection {
 }
 
 /// Each kind of fault with its relative frequency.
-fn weighted_kinds(peer: usize, one_way: bool) -> [(FaultKind, usize); 23] {
+fn weighted_kinds(peer: usize, one_way: bool) -> [(FaultKind, usize); 27] {
     [
         (Kill, 3),
         (Restart, 1),
@@ -111,6 +141,10 @@ fn weighted_kinds(peer: usize, one_way: bool) -> [(FaultKind, usize); 23] {
         (RestoredSnapshot, 1),
         (WipedMinority, 1),
         (MistakenRecovery, 1),
+        (Shrink, 10),
+        (Rebalance, 2),
+        (Absence, 5),
+        (Departure, 4),
     ]
 }
 
@@ -120,6 +154,24 @@ fn needs_cluster(kind: FaultKind) -> bool {
         kind,
         Kill | Restart | Pause | Drain | ClockStep | SlowDisk | FullDisk | BadBlocks | TornTail | ZeroedTail
     )
+}
+
+/// Whether the purpose of the fault is to move replicas.
+fn starts_moves(kind: FaultKind) -> bool {
+    matches!(kind, Shrink | Rebalance | Absence | Departure)
+}
+
+/// Moves need partial replication. The other listed faults need a node that stores the shard of every marker.
+fn suits_replication(kind: FaultKind, partial: bool) -> bool {
+    if partial { !matches!(kind, SmallDisk | TornTail | ZeroedTail) } else { !starts_moves(kind) }
+}
+
+/// The other faults connect a client to their node, or concern its votes.
+fn suits_standby(kind: FaultKind) -> bool {
+    matches!(
+        kind,
+        Kill | Restart | Pause | Isolation | Partition { .. } | Reset { .. } | ClockStep | SlowDisk | FullDisk
+    ) || matches!(kind, Wipe | Corruption | BitRot | BadBlocks | Replacement | MistakenRecovery)
 }
 
 /// Whether no other fault may overlap with this one. For example, a stream consumer skips a corrupt chunk if no other node can
@@ -140,24 +192,23 @@ pub(in crate::model) fn restart(random: &mut Random, nodes: usize) -> Group {
 }
 
 /// The faults of one run. At most one of them destroys a node's data, because a second could destroy a majority.
-pub(in crate::model) fn random_groups(
-    random: &mut Random,
-    nodes: usize,
-    selection: FaultSelection,
-    small_log: bool,
-) -> Vec<Group> {
+pub(in crate::model) fn random_groups(random: &mut Random, layout: Layout, selection: FaultSelection) -> Vec<Group> {
+    let (nodes, members) = (layout.nodes, layout.members());
     let is_single_fault = matches!(selection, FaultSelection::Only(_));
     let mut may_destroy = true;
     let mut groups = vec![Group::new(); if is_single_fault { 1 } else { 1 + random.below(MAX_FAULTS) as usize }];
     for group in &mut groups {
-        let mut healthy: Vec<usize> = (0..nodes).collect();
-        while !healthy.is_empty() && (group.is_empty() || (!is_single_fault && random.percent(OVERLAP_PERCENT))) {
+        let mut healthy: Vec<usize> = (0..if is_single_fault { nodes } else { members }).collect();
+        // Moves always overlap with another fault.
+        let only_moves = |group: &Group| matches!(group[..], [only] if starts_moves(only.kind));
+        while !healthy.is_empty()
+            && (group.is_empty() || (!is_single_fault && (only_moves(group) || random.percent(OVERLAP_PERCENT))))
+        {
             let node = healthy.swap_remove(random.below(healthy.len() as u64) as usize);
-            let kind = random_kind(random, node, nodes, |kind| {
+            let kind = random_kind(random, node, members, |kind| {
                 selection.includes(kind)
-                    && (nodes > 1 || !needs_cluster(kind))
+                    && layout.permits(node, kind)
                     && (may_destroy || !kind.destroys_data())
-                    && (small_log || kind != SmallDisk)
                     && group.iter().all(|other| !is_exclusive(kind) && !are_both_skews(kind, other.kind))
             });
             may_destroy &= !kind.destroys_data();
@@ -192,7 +243,9 @@ mod tests {
     fn a_selected_kind_is_the_only_fault_of_a_run() {
         for (kind, _) in weighted_kinds(0, false) {
             let selection: FaultSelection = FaultSelection::Only(kind).to_string().parse().expect("a known name");
-            let faults = random_groups(&mut Random::new(1), 3, selection, selection.has_small_log(1)).concat();
+            let (small_log, partial) = (selection.has_small_log(1), starts_moves(kind));
+            let layout = Layout { nodes: 5, small_log, partial, standby: true };
+            let faults = random_groups(&mut Random::new(1), layout, selection).concat();
             assert_eq!(Vec::from_iter(faults.iter().map(|it| discriminant(&it.kind))), [discriminant(&kind)]);
         }
     }
@@ -201,11 +254,14 @@ mod tests {
     fn random_runs_have_every_kind_and_stay_within_the_guarantees() {
         let mut missing = weighted_kinds(0, false).map(|(kind, _)| discriminant(&kind)).to_vec();
         for seed in 0..1000 {
-            let groups = random_groups(&mut Random::new(seed), 3, FaultSelection::All, true);
+            let partial = seed % 2 == 1;
+            let layout = Layout { nodes: if partial { 7 } else { 3 }, small_log: true, partial, standby: partial };
+            let groups = random_groups(&mut Random::new(seed), layout, FaultSelection::All);
             assert!(groups.concat().iter().filter(|it| it.kind.destroys_data()).count() <= 1, "{groups:?}");
             for group in groups {
                 assert!(group.len() == 1 || !group.iter().any(|it| is_exclusive(it.kind)), "{group:?}");
                 assert!(group.iter().filter(|it| it.kind == ClockSkew).count() <= 1, "{group:?}");
+                assert!(group.len() > 1 || !starts_moves(group[0].kind), "{group:?}");
                 missing.retain(|kind| group.iter().all(|it| discriminant(&it.kind) != *kind));
             }
         }

@@ -16,10 +16,10 @@ const COMPACTED_LOG_FILES: usize = 4;
 const COMPACTION_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(super) fn apply(member: &mut Member, node: usize, Context { endpoints, markers, .. }: Context<'_>) {
-    let peer = &endpoints[(node + 1) % endpoints.len()];
+pub(super) fn apply(member: &mut Member, node: usize, context: Context<'_>) {
+    let (Context { endpoints, members, markers, .. }, peer) = (context, context.peer_of(node));
     markers.replace_backlog(peer, BACKLOG_BYTES, || {
-        peer.await_replicas(endpoints.len());
+        peer.await_replicas(members);
         await_compaction(&member.endpoint);
         member.stop();
     });
@@ -32,7 +32,7 @@ pub(super) fn apply(member: &mut Member, node: usize, Context { endpoints, marke
     let data_bytes: u64 = data_files.map(|(_, length)| length).sum();
     member.shim.set(Knob::DiskBytes, (data_bytes + SPARE_BYTES).cast_signed());
     member.node.restart();
-    member.endpoint.await_replicas(endpoints.len());
+    member.endpoint.await_replicas(members);
     // A disk alarm would block this publish.
     markers.publish(peer);
     member.shim.set(Knob::DiskBytes, 0);

@@ -18,12 +18,13 @@ mod streams;
 mod work_queues;
 
 pub(super) use markers::Markers;
+pub(super) use round::attempt;
 
 use super::history::{Rule, Violation};
 use super::member::Endpoint;
 use crate::random::Random;
 use claims::Claims;
-use round::{Round, attempt};
+use round::Round;
 use std::sync::OnceLock;
 use std::thread::{self, Scope};
 use std::time::{Duration, Instant};

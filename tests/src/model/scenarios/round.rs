@@ -21,7 +21,7 @@ thread_local! {
 }
 
 /// Runs client code that may fail. Returns the message of its panic instead of printing it.
-pub(super) fn attempt<T>(steps: impl FnOnce() -> T) -> Result<T, String> {
+pub(in crate::model) fn attempt<T>(steps: impl FnOnce() -> T) -> Result<T, String> {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
         let print = panic::take_hook();

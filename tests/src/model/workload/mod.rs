@@ -94,8 +94,11 @@ impl<'a> Workload<'a> {
     /// The faults of the run, each with the step at which it is due, the last one first.
     fn schedule_faults(&mut self) -> Vec<(u64, Group)> {
         let (random, nodes) = (&mut self.random, self.clients.addresses.len());
+        let Profile { small_log, partial, standby, .. } = *self.profile;
         let groups = match self.profile.faults {
-            Some(selection) => plan::random_groups(random, nodes, selection, self.profile.small_log),
+            Some(selection) => {
+                plan::random_groups(random, plan::Layout { nodes, small_log, partial, standby }, selection)
+            }
             None => Vec::from_iter(self.profile.restart.then(|| plan::restart(random, nodes))),
         };
         let mut schedule: Vec<_> =
