@@ -169,7 +169,7 @@ impl World {
         let Some(process) = self.process(host) else { return };
         let node = &process.node;
         process.within(|_| {
-            ShardId::all(SHARDS).for_each(|shard| {
+            node.shards().table().shard_ids().for_each(|shard| {
                 node.shards()
                     .mailbox(node.shards().table().durable_slot(shard))
                     .send(ShardInput::Replica(ReplicaInput::MakeSnapshot))
@@ -177,9 +177,14 @@ impl World {
         });
     }
 
+    pub(super) fn random_shard(&mut self) -> ShardId {
+        let count = self.shard_count();
+        ShardId(self.rng.below(count.into()) as u32)
+    }
+
     /// Transfers the leadership of a random shard.
     fn transfer_leadership(&mut self, to: usize) {
-        let group = shard_group(ShardId(self.rng.below(u64::from(SHARDS)) as u32));
+        let group = shard_group(self.random_shard());
         let Some(to) = self.process(to).map(|process| process.node.peers().me()) else { return };
         let leads = |process: &&Process| process.node.groups().view(group).is_some_and(|view| view.leading);
         if let Some(leader) = self.processes().find(leads) {

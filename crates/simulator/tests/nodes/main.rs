@@ -10,9 +10,10 @@
 //! | `world`, `wire`, `faults` | hosts, inter-node connections and injected faults |
 //! | `connection`, `client`, `scripts` | sessions, random clients and scripted clients |
 //! | `shard_client` | a client that bypasses the session |
-//! | `checker`, `replicas` | the invariants |
+//! | `checker`, `replicas`, `move_checker` | the invariants |
 //! | `scenario`, `seeds` | the run of one seed, and the tests that run many |
 //! | `partial_replication` | replicas that open and close |
+//! | `scaling` | nodes that join, shrink or stay away; added shards, a standby, and the recovery of a shard |
 //! | `trials`, `changes_of_leader`, `held_back`, `catch_up_and_repair` | tests that inject a fault at a specific moment |
 
 mod append_batching;
@@ -23,8 +24,10 @@ mod client;
 mod connection;
 mod faults;
 mod held_back;
+mod move_checker;
 mod partial_replication;
 mod replicas;
+mod scaling;
 mod scenario;
 mod scripts;
 mod seeds;

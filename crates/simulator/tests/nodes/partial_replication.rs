@@ -4,8 +4,8 @@ use std::path::Path;
 
 use durable::{group_shard, shard_group};
 use inboxes::MetadataInput;
-use metadata::Change;
-use node::placement::choose_leader;
+use metadata::{AdminOp, Change};
+use node::placement::{PlacementSettings, choose_leader};
 use shards::replica_snapshot;
 use storage::FileSystem as _;
 use topology::ShardId;
@@ -16,38 +16,51 @@ use crate::seeds::log_if_wanted;
 use crate::trials::group_of;
 use crate::world::{Process, SHARDS, World};
 
-const REPLICAS: usize = 3;
+pub(super) const REPLICAS: usize = 3;
 /// Longer than a move takes.
 const TIMEOUT_MS: u64 = 20_000;
 
 impl World {
     pub(super) fn is_partial(&self) -> bool {
-        self.hosts[0].partial_replication
+        self.hosts[0].placement.replication_factor.is_some()
+    }
+
+    /// Sets the replication factor before the nodes start.
+    pub(super) fn enable_partial_replication(&mut self) {
+        let placement =
+            PlacementSettings { replication_factor: Some(REPLICAS), shards: Some(SHARDS), ..Default::default() };
+        self.hosts.iter_mut().for_each(|host| host.placement = placement.clone());
+    }
+
+    /// Requests a change of the metadata through a host, if its node is running. A fault can lose the request.
+    pub(super) fn change_placement(&self, host: usize, op: AdminOp) {
+        let Some(process) = self.process(host) else { return };
+        let change = Change { vhost: "".into(), op: op.into() };
+        process.within(|it| it.node.metadata().send(MetadataInput::Change { change, reply_to: None }));
     }
 
     /// Makes a host the leader of a shard, which gives it a replica. `None` restores the default placement.
     fn choose_leader(&self, shard: ShardId, host: Option<usize>) {
         let Some(process) = self.process(host.unwrap_or(0)) else { return };
-        let change =
-            Change { vhost: "".into(), op: choose_leader(shard, host.map(|_| process.node.peers().me())).into() };
-        process.within(|it| it.node.metadata().send(MetadataInput::Change { change, reply_to: None }));
+        self.change_placement(host.unwrap_or(0), choose_leader(shard, host.map(|_| process.node.peers().me())));
     }
 
     pub(super) fn move_random_replica(&mut self) {
-        let (shard, host) = (self.rng.below(SHARDS.into()), self.rng.below(self.hosts.len() as u64));
-        self.choose_leader(ShardId(shard as u32), Some(host as usize));
+        let (shard, host) = (self.random_shard(), self.serving_host());
+        self.choose_leader(shard, Some(host));
     }
 
-    /// Whether each shard is open on exactly the three nodes that the shard map names.
+    /// Whether each shard is open on exactly the three nodes that the shard map names, and on the standby.
     pub(super) fn are_replicas_in_place(&self) -> bool {
+        let standbys = self.hosts.iter().filter(|host| host.is_standby).count();
         let is_in_place = |shard| {
-            self.replica_hosts(shard).len() == REPLICAS
+            self.replica_hosts(shard).len() == REPLICAS + standbys
                 && self.processes().all(|Process { node, .. }| {
                     let is_assigned = node.membership().shard_map().has_replica(shard, node.peers().me());
                     is_assigned == Some(node.groups().status(shard).is_some())
                 })
         };
-        !self.is_partial() || ShardId::all(SHARDS).all(is_in_place)
+        !self.is_partial() || self.shards().all(is_in_place)
     }
 
     /// Whether a host has a snapshot, a segment or a log entry of a shard.
@@ -72,15 +85,15 @@ impl Scenario {
         self.until(TIMEOUT_MS, "a closed replica keeps its data", |Scenario { world, .. }| {
             (0..world.hosts.len()).all(|host| {
                 let is_closed = |shard: &ShardId| !world.replica_hosts(*shard).contains(&host);
-                let closed: Vec<ShardId> = ShardId::all(SHARDS).filter(is_closed).collect();
+                let closed: Vec<ShardId> = world.shards().filter(is_closed).collect();
                 closed.iter().all(|shard| !world.has_data(host, *shard))
-                    && (closed.len() < SHARDS as usize || world.usage(host) == (0, 0))
+                    && (closed.len() < world.shard_count() as usize || world.usage(host) == (0, 0))
             })
         });
     }
 
     /// A cluster in which only the queue with this number is used. Returns a host that has no replica of its shard.
-    fn with_partial_replication(number: usize) -> (Self, QueueRef, ShardId, usize) {
+    pub(super) fn with_partial_replication(number: usize) -> (Self, QueueRef, ShardId, usize) {
         log_if_wanted();
         let mut scenario = Self::begin(Plan::MovingReplicas.world(0), number + 1);
         scenario.until(TIMEOUT_MS, "surplus replicas stay open", |it| it.is_healthy());

@@ -5,9 +5,8 @@ use std::path::Path;
 
 use queue::{QueueId, Returned, Sequence};
 use shards::replica_snapshot;
-use topology::ShardId;
 
-use crate::world::{SHARDS, World};
+use crate::world::World;
 
 /// A queue, without where its messages lie.
 #[derive(Debug, PartialEq, Eq)]
@@ -29,11 +28,10 @@ pub(super) struct Replicas {
 /// The snapshots of one replica of each shard. `rank` selects among its replicas, and wraps around.
 pub(super) fn of(world: &World, rank: usize) -> Replicas {
     let mut replicas = Replicas::default();
-    for shard in 0..SHARDS {
-        let hosts = world.replica_hosts(ShardId(shard));
-        let bytes = world.hosts[hosts[rank % hosts.len()]]
-            .fs
-            .contents(&replica_snapshot::path(Path::new("data"), ShardId(shard)));
+    for shard in world.shards() {
+        let hosts = world.replica_hosts(shard);
+        let bytes =
+            world.hosts[hosts[rank % hosts.len()]].fs.contents(&replica_snapshot::path(Path::new("data"), shard));
         let restored = bytes
             .map(|bytes| replica_snapshot::decode(&bytes, |_| durable::follower_settings()).expect("a whole state"));
         let restored = restored.unwrap_or_default();

@@ -1,9 +1,11 @@
 //! A scenario, from the first start of its nodes to the final checks.
 
+use std::collections::BTreeSet;
 use std::hash::Hasher as _;
 use std::sync::Arc;
 
 use amqp::{AMQPValue, FieldTable};
+use cluster::epoch_of;
 use durable::shard_group;
 use inboxes::{MetadataInput, ReplyTo};
 use metadata::{Change, DeclareQueue, Op};
@@ -13,14 +15,15 @@ use topology::ShardId;
 
 use crate::checker::Checker;
 use crate::client::{Client, Mode, QueueRef};
+use crate::move_checker::MoveChecker;
 use crate::replicas::{self, Replicas};
 use crate::scripts::{self, Claims, Round, Step};
 use crate::world::{Host, Process, SHARDS, World};
 
 /// How long faults are injected, in milliseconds.
-const FAULTS_MS: u64 = 6000;
+pub(super) const FAULTS_MS: u64 = 6000;
 /// The time that the cluster has to recover. It is longer than the timeout for a silent node.
-const RECOVERY_MS: u64 = 20_000;
+pub(super) const RECOVERY_MS: u64 = 20_000;
 /// The queues count as empty after this long without a delivery.
 const QUIET_MS: u64 = 1500;
 /// A wiped node never returns as the same member. The messages that its clients held are requeued within this time.
@@ -51,6 +54,8 @@ pub(super) enum Plan {
     RollingRestart,
     /// Five nodes keep three replicas of each shard, and an operator moves them.
     MovingReplicas,
+    /// Four nodes keep three replicas of each shard. A standby and a fifth node join, shards are added, and nodes shrink or stay away.
+    Scaling,
 }
 
 impl Plan {
@@ -68,10 +73,15 @@ impl Plan {
         let nodes = match self {
             Self::SingleNode | Self::Growth => 1,
             Self::ThreeNodes | Self::RollingRestart => 3,
+            Self::Scaling => 4,
             Self::MovingReplicas => 5,
         };
         let mut world = World::new(seed, nodes);
-        world.hosts.iter_mut().for_each(|host| host.partial_replication = self == Self::MovingReplicas);
+        match self {
+            Self::MovingReplicas => world.enable_partial_replication(),
+            Self::Scaling => world.enable_replacement(),
+            _ => {}
+        }
         world
     }
 }
@@ -96,7 +106,8 @@ pub(super) struct Scenario {
     next_round: usize,
     pub(super) claims: Claims,
     /// An operator has stopped nodes.
-    had_restarts: bool,
+    pub(super) had_restarts: bool,
+    pub(super) moves: MoveChecker,
     trace: Vec<u64>,
 }
 
@@ -116,7 +127,9 @@ pub(super) fn run_plan(seed: u64, plan: Plan) -> Summary {
         (queues..queues + AUTO_DELETE_QUEUES).map(|number| scenario.declare(number, true)).collect();
     scenario.queues.extend(auto_delete);
     match plan {
-        Plan::ThreeNodes | Plan::SingleNode | Plan::MovingReplicas => scenario.inject_faults(FAULTS_MS),
+        Plan::ThreeNodes | Plan::SingleNode => scenario.inject_faults(FAULTS_MS, |_| {}),
+        Plan::MovingReplicas => scenario.inject_faults(FAULTS_MS, World::move_random_replica),
+        Plan::Scaling => scenario.scale(),
         Plan::Growth => scenario.grow(),
         Plan::RollingRestart => scenario.restart_each(),
     }
@@ -124,11 +137,15 @@ pub(super) fn run_plan(seed: u64, plan: Plan) -> Summary {
     if let Some(wiped_at) = scenario.world.faults.wiped_at {
         scenario.pass((wiped_at + REQUEUE_MS).saturating_sub(scenario.world.now));
     }
+    let placement = scenario.world.is_partial().then(|| scenario.await_stable_placement());
     scenario.verify_claims();
     scenario.verify_auto_delete();
     let replicas = scenario.compare_replicas();
     scenario.drain(&replicas);
     scenario.verify_closed_replicas();
+    if let Some(placement) = placement {
+        assert_eq!(scenario.placement(), placement, "replicas have moved without a fault or an operation");
+    }
     for process in scenario.world.processes() {
         // A crash during a rewrite leaves a snapshot that names deleted segments. Nothing else is corrupt.
         let integrity = process.node.shards().integrity();
@@ -151,6 +168,7 @@ impl Scenario {
             next_round: scripts::FIRST_QUEUE,
             claims: Claims::new(),
             had_restarts: false,
+            moves: MoveChecker::default(),
             trace: Vec::new(),
         };
         scenario.until(RECOVERY_MS, "no cluster is formed", |scenario| scenario.has_all_nodes());
@@ -196,22 +214,26 @@ impl Scenario {
         }
         trace.push(world.digest.finish() ^ checker.digest.finish());
         self.check_leader_leases();
-    }
-
-    /// At most one running node holds the leader lease of each group.
-    fn check_leader_leases(&self) {
-        let World { hosts, now, .. } = &self.world;
-        for group in (0..=SHARDS).map(GroupId) {
-            let leads = |host: &&Host| {
-                let process = host.process.as_ref().filter(|_| host.paused_until <= *now);
-                process.is_some_and(|process| process.within(|process| process.node.groups().has_lease(group)))
-            };
-            assert!(hosts.iter().filter(leads).count() < 2, "two nodes lead {group}: {}", self.describe());
+        if self.world.is_partial()
+            && let Err(violation) = self.moves.check(&self.world)
+        {
+            panic!("{violation}: {}", self.describe());
         }
     }
 
-    fn any_host(&mut self) -> usize {
-        self.world.rng.below(self.world.hosts.len() as u64) as usize
+    /// At most one running node holds the leader lease of each group in each epoch.
+    fn check_leader_leases(&self) {
+        let World { hosts, now, .. } = &self.world;
+        for group in (0..=self.world.shard_count()).map(GroupId) {
+            let led_epoch = |host: &Host| {
+                let process = host.process.as_ref().filter(|_| host.paused_until <= *now)?;
+                let groups = process.node.groups();
+                process.within(|_| groups.has_lease(group)).then(|| groups.view(group).map(|it| epoch_of(it.term)))
+            };
+            let mut epochs = BTreeSet::new();
+            let is_unique = hosts.iter().filter_map(led_epoch).all(|epoch| epochs.insert(epoch));
+            assert!(is_unique, "two nodes lead {group}: {}", self.describe());
+        }
     }
 
     /// Proposes a queue on a random shard, directly to a host's metadata task.
@@ -234,7 +256,7 @@ impl Scenario {
 
     /// Creates a queue, and waits until every node has it.
     pub(super) fn declare(&mut self, number: usize, auto_delete: bool) -> QueueRef {
-        let host = self.any_host();
+        let host = self.world.serving_host();
         self.propose_queue(host, number, auto_delete, None);
         self.until(RECOVERY_MS, "a queue does not reach every node", |scenario| {
             scenario.world.processes().all(|process| find(process, number).is_some())
@@ -249,8 +271,8 @@ impl Scenario {
             self.rounds.extend(Round::random(&mut self.world, self.next_round));
             self.next_round += 1;
         }
+        let host = self.world.serving_host();
         let Self { world: World { hosts, rng, .. }, clients, checker, .. } = self;
-        let host = rng.below(hosts.len() as u64) as usize;
         if clients.len() < CLIENTS
             && let Some(process) = hosts[host].process.as_ref().filter(|process| process.is_ready())
         {
@@ -275,7 +297,7 @@ impl Scenario {
     }
 
     /// Advances the time under load until the condition holds.
-    fn under_load_until(&mut self, otherwise: &str, condition: impl Fn(&Self) -> bool) {
+    pub(super) fn under_load_until(&mut self, otherwise: &str, condition: impl Fn(&Self) -> bool) {
         let end = self.world.now + RECOVERY_MS;
         while !condition(self) {
             assert!(self.world.now < end, "{otherwise}: {}", self.describe());
@@ -283,14 +305,15 @@ impl Scenario {
         }
     }
 
-    fn inject_faults(&mut self, ms: u64) {
+    /// With partial replication, `operate` runs at random times in between.
+    pub(super) fn inject_faults(&mut self, ms: u64, mut operate: impl FnMut(&mut World)) {
         self.world.faults.is_disabled = false;
         let end = self.world.now + ms;
         let mut fault_at = self.world.now + 500;
         while self.world.now < end {
             self.step_under_load();
             if self.world.is_partial() && self.world.rng.one_in(MOVE_INTERVAL_MS) {
-                self.world.move_random_replica();
+                operate(&mut self.world);
             }
             if fault_at <= self.world.now {
                 fault_at = self.world.now + self.world.inject_fault();
@@ -300,7 +323,7 @@ impl Scenario {
 
     /// Adds nodes to a single node while faults are injected.
     fn grow(&mut self) {
-        self.inject_faults(FAULTS_MS / 3);
+        self.inject_faults(FAULTS_MS / 3, |_| {});
         self.world.open_to_others(0);
         self.restart(0);
         for _ in 0..2 {
@@ -308,7 +331,7 @@ impl Scenario {
                 scenario.world.process(0).is_some_and(Process::is_ready)
             });
             (0..2).for_each(|_| self.world.join(0));
-            self.inject_faults(FAULTS_MS / 3);
+            self.inject_faults(FAULTS_MS / 3, |_| {});
         }
     }
 
@@ -341,7 +364,7 @@ impl Scenario {
 
     /// Whether each durable shard has exactly one leader.
     fn has_all_leaders(&self) -> bool {
-        ShardId::all(SHARDS).map(shard_group).all(|group| {
+        self.world.shards().map(shard_group).all(|group| {
             let leads = |process: &&Process| process.node.groups().view(group).is_some_and(|view| view.leading);
             self.world.processes().filter(leads).count() == 1
         })
@@ -381,7 +404,7 @@ impl Scenario {
                 are_deleted(scenario, &visited)
             });
         }
-        let host = self.any_host();
+        let host = self.world.serving_host();
         let (auto_delete, permanent): (Vec<QueueRef>, Vec<QueueRef>) =
             self.queues.iter().partition(|queue| queue.auto_delete);
         let client = self.world.process(host).expect("all nodes are running").within(|process| {
@@ -403,7 +426,7 @@ impl Scenario {
         self.has_all_nodes()
             && self.has_all_leaders()
             && self.world.are_replicas_in_place()
-            && ShardId::all(SHARDS).map(shard_group).all(|group| {
+            && self.world.shards().map(shard_group).all(|group| {
                 let views: Vec<_> = self.world.processes().filter_map(|it| it.node.groups().view(group)).collect();
                 views.iter().all(|view| (view.applied, view.last) == (views[0].last, views[0].last))
             })
@@ -416,7 +439,7 @@ impl Scenario {
             let world = &scenario.world;
             let applied =
                 |shard| world.processes().find_map(|it| it.node.groups().status(shard)).map(|it| it.applied.0);
-            let applied: Vec<u64> = ShardId::all(SHARDS).filter_map(applied).collect();
+            let applied: Vec<u64> = world.shards().filter_map(applied).collect();
             match world.now % 500 {
                 // The last ops of the clients may follow the first snapshot.
                 0 => (0..world.hosts.len()).for_each(|host| world.shorten_log(host)),
@@ -433,7 +456,7 @@ impl Scenario {
 
     /// Consumes all remaining messages with one client, and checks them.
     pub(super) fn drain(&mut self, replicas: &Replicas) {
-        let host = self.any_host();
+        let host = self.world.serving_host();
         let process = self.world.process(host).expect("all nodes are running");
         let client = process.within(|process| {
             let mut client = Client::connect(host, process, Mode::Draining);
@@ -467,7 +490,9 @@ impl Scenario {
                 continue;
             };
             out += &format!(" ready {}, linked to {:?}", process.is_ready(), process.node.peers().connected());
-            for group in (0..=SHARDS).map(storage::GroupId) {
+            out += &format!(", {:?}", process.node.peers().me());
+            out += &format!("\n  records: {:?}", process.node.membership().shard_map().rules().shards);
+            for group in (0..=self.world.shard_count()).map(GroupId) {
                 out += &format!("\n  {group}: {:?}", process.node.groups().view(group));
             }
         }

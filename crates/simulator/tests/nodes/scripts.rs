@@ -172,7 +172,7 @@ impl Round {
 
     /// Starts a random script through random hosts.
     pub(super) fn random(world: &mut World, queue: usize) -> Option<Self> {
-        let hosts = [(); 2].map(|()| world.rng.below(world.hosts.len() as u64) as usize);
+        let hosts = [(); 2].map(|()| world.serving_host());
         let script = [CONDITIONAL_DELETE, PURGE, LIFTED_LIMIT, LONG_TTL, ORDERED_GROUP][world.rng.below(5) as usize];
         Self::start(world, hosts, queue, script)
     }

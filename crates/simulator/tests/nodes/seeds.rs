@@ -15,6 +15,8 @@ use crate::world::BEGINNING_MS;
 const DEFAULT_SEEDS: u64 = 20;
 /// A run with five nodes takes longer.
 const DEFAULT_MOVING_SEEDS: u64 = 4;
+/// A run with six nodes and four shards takes longer still.
+const DEFAULT_SCALING_SEEDS: u64 = 2;
 const THREADS: usize = 2;
 
 /// Formats the time since the start of the scenario.
@@ -48,6 +50,11 @@ fn clients_get_what_they_were_promised() {
 #[test]
 fn the_guarantees_hold_while_replicas_move() {
     run_seeds(DEFAULT_MOVING_SEEDS, |seed| run_plan(seed, Plan::MovingReplicas));
+}
+
+#[test]
+fn the_guarantees_hold_while_the_cluster_scales() {
+    run_seeds(DEFAULT_SCALING_SEEDS, |seed| run_plan(seed, Plan::Scaling));
 }
 
 /// In this seed, a member refuses a snapshot that the leader also sends to a closed replica.

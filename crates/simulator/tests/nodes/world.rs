@@ -12,7 +12,7 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use cluster::link::{Role, Secret};
-use durable::{Store, shard_group};
+use durable::Store;
 use node::placement::PlacementSettings;
 use node::{Node, Settings, log_options};
 use replication::{ClusterSettings, StartError, store_joined};
@@ -24,7 +24,7 @@ use topology::ShardId;
 use crate::faults::Faults;
 use crate::wire::Wire;
 
-/// How many durable shards there are.
+/// The initial number of durable shards.
 pub(super) const SHARDS: u32 = 2;
 /// Shorter than in the product, so that more happens in a scenario.
 const ELECTION_TIMEOUT_MS: u64 = 500;
@@ -38,7 +38,7 @@ const DATA_DIR: &str = "data";
 pub(super) const BEGINNING_MS: u64 = 1_700_000_000_000;
 
 /// The machines that there can be.
-const NAMES: [&str; 5] = ["one", "two", "three", "four", "five"];
+const NAMES: [&str; 6] = ["one", "two", "three", "four", "five", "six"];
 /// How long the clients of a node that stops in order are waited for.
 const STOP_PATIENCE: Duration = Duration::from_millis(500);
 
@@ -50,8 +50,11 @@ pub(super) struct Host {
     pub(super) process: Option<Process>,
     /// In a third of the seeds, its node has no memory for message bodies.
     body_budget_bytes: Option<u64>,
-    /// Only the voters of a shard have a replica.
-    pub(super) partial_replication: bool,
+    pub(super) placement: PlacementSettings,
+    /// `cluster.lost_after`.
+    pub(super) lost_after_ms: u64,
+    /// `cluster.standby`.
+    pub(super) is_standby: bool,
     /// Its clock is so far ahead, in milliseconds.
     ahead_ms: u64,
     /// Then its node is started.
@@ -72,7 +75,9 @@ impl Host {
             peers,
             process: None,
             body_budget_bytes: None,
-            partial_replication: false,
+            placement: PlacementSettings::default(),
+            lost_after_ms: 60_000,
+            is_standby: false,
             ahead_ms: rng.below(100),
             start_at: rng.below(50),
             paused_until: 0,
@@ -151,7 +156,8 @@ impl Process {
 
     /// Whether it takes itself for the leader of a durable shard.
     fn leads_any(&self) -> bool {
-        ShardId::all(SHARDS).any(|shard| self.node.groups().view(shard_group(shard)).is_some_and(|view| view.leading))
+        let groups = self.node.groups();
+        groups.table().shard_ids().any(|shard| groups.status(shard).is_some_and(|view| view.leading))
     }
 
     /// Does something as if it were one of the node's tasks.
@@ -211,14 +217,14 @@ fn settings(host: &Host, index: usize) -> Settings {
         listen: Some(nowhere()),
         alternate_port: None,
         address: name.clone(),
-        lost_after_ms: 60_000,
+        lost_after_ms: host.lost_after_ms,
         full_restart_timeout_ms: 1000,
         tls: None,
         peers,
         founder: None,
         secret_file: "not read".into(),
         election_timeout_ms: ELECTION_TIMEOUT_MS,
-        is_standby: false,
+        is_standby: host.is_standby,
     });
     Settings {
         node_name: name,
@@ -235,11 +241,7 @@ fn settings(host: &Host, index: usize) -> Settings {
         // As in a cluster: where clients find a queue stays the same when it grows.
         shards: 1,
         durable_shards: SHARDS,
-        placement: PlacementSettings {
-            replication_factor: host.partial_replication.then_some(3),
-            shards: host.partial_replication.then_some(SHARDS),
-            ..PlacementSettings::default()
-        },
+        placement: host.placement.clone(),
         cluster,
         ..Settings::default()
     }
@@ -317,6 +319,22 @@ impl World {
 
     pub(super) fn processes(&self) -> impl Iterator<Item = &Process> {
         self.hosts.iter().filter_map(|host| host.process.as_ref())
+    }
+
+    /// A random host that is not a standby.
+    pub(super) fn serving_host(&mut self) -> usize {
+        let hosts: Vec<usize> = (0..self.hosts.len()).filter(|host| !self.hosts[*host].is_standby).collect();
+        hosts[self.rng.below(hosts.len() as u64) as usize]
+    }
+
+    /// The number of durable shards that the hosts are configured with. The cluster may not have added all of them yet.
+    pub(super) fn shard_count(&self) -> u32 {
+        self.hosts.iter().filter_map(|host| host.placement.shards).fold(SHARDS, u32::max)
+    }
+
+    /// The ids of those shards.
+    pub(super) fn shards(&self) -> impl Iterator<Item = ShardId> + use<> {
+        ShardId::all(self.shard_count())
     }
 
     /// The running hosts on which the Raft group of a shard is open.
@@ -441,7 +459,8 @@ impl World {
         let member = self.process(other).expect("it runs");
         let (cluster, contacts) =
             (member.node.membership().formation().cluster_id(), vec![(NAMES[other].into(), NAMES[other].into())]);
-        let host = Host { start_at: self.now, ..Host::new(Some(Vec::new()), &mut self.rng) };
+        let (placement, lost_after_ms) = (self.hosts[other].placement.clone(), self.hosts[other].lost_after_ms);
+        let host = Host { start_at: self.now, placement, lost_after_ms, ..Host::new(Some(Vec::new()), &mut self.rng) };
         let options = log_options(&settings(&host, index));
         let (store, ..) = Store::open(Arc::new(host.fs.clone()), DATA_DIR.as_ref(), options).expect("its disk is new");
         store_joined(store.snapshots(), cluster, &contacts).expect("its disk is whole");
