@@ -53,7 +53,7 @@ impl Contents {
     }
 
     /// Reads the queues and streams that the claims name. Messages are removed from queues.
-    fn read(&mut self, endpoint: &Endpoint, claims: &[&Claim]) {
+    fn read(&mut self, endpoints: &[Endpoint], claims: &[&Claim]) {
         let (mut queues, mut streams) = (BTreeSet::new(), BTreeSet::new());
         for claim in claims {
             match claim {
@@ -66,11 +66,17 @@ impl Contents {
         let mut wire = None;
         for queue in queues {
             let bodies = self.bodies.entry(queue.clone()).or_default();
-            let read = |wire: Option<Wire>| drain(wire.unwrap_or_else(|| connect(endpoint)), queue, bodies);
+            let read = |wire: Option<Wire>| drain(wire.unwrap_or_else(|| connect(&endpoints[0])), queue, bodies);
             wire = attempt(|| { read }(wire.take())).ok();
         }
         for stream in streams {
-            let _ = attempt(|| streams::read(endpoint, stream, self));
+            // A subscription needs a node with a replica.
+            for endpoint in endpoints {
+                let result = attempt(|| streams::read(endpoint, stream, self));
+                if !result.is_err_and(|error| error.contains("StreamNotAvailable")) {
+                    break;
+                }
+            }
         }
     }
 }
@@ -113,13 +119,13 @@ impl Claims {
     }
 
     /// Returns the number of claims and all violations. A message can be in transit between two queues, or held by a
-    /// connection that has just closed, so missing messages are looked for until the timeout.
-    pub(super) fn verify(&self, endpoint: &Endpoint, timeout: Duration) -> (usize, Vec<Violation>) {
+    /// connection that has just closed, so missing messages are looked for until the timeout. The first node is preferred.
+    pub(super) fn verify(&self, endpoints: &[Endpoint], timeout: Duration) -> (usize, Vec<Violation>) {
         let (claims, mut violations) = std::mem::take(&mut *self.lock());
         let (mut contents, mut unproven) = (Contents::default(), Vec::from_iter(&claims));
         let mut deadline = None;
         loop {
-            contents.read(endpoint, &unproven);
+            contents.read(endpoints, &unproven);
             unproven.retain(|claim| contents.contradiction(claim) == Some(Rule::Lost));
             if unproven.is_empty() || Instant::now() > *deadline.get_or_insert_with(|| Instant::now() + timeout) {
                 break;

@@ -117,11 +117,13 @@ impl Scenarios {
     }
 
     /// Verifies the claims through a random node. Also returns how many there are.
-    pub(super) fn verify(self, random: &mut Random, timeout: Duration) -> (usize, Vec<Violation>) {
+    pub(super) fn verify(mut self, random: &mut Random, timeout: Duration) -> (usize, Vec<Violation>) {
         if self.endpoints.is_empty() {
             return (0, Vec::new());
         }
-        self.claims.verify(random.one_of(&self.endpoints), timeout)
+        let first = random.below(self.endpoints.len() as u64) as usize;
+        self.endpoints.rotate_left(first);
+        self.claims.verify(&self.endpoints, timeout)
     }
 }
 
