@@ -5,7 +5,7 @@ use std::path::Path;
 use durable::{group_shard, shard_group};
 use inboxes::MetadataInput;
 use metadata::{AdminOp, Change};
-use node::placement::{PlacementSettings, choose_leader};
+use node::placement::{NodeFlag, PlacementSettings, choose_leader};
 use shards::replica_snapshot;
 use storage::FileSystem as _;
 use topology::ShardId;
@@ -39,15 +39,21 @@ impl World {
         process.within(|it| it.node.metadata().send(MetadataInput::Change { change, reply_to: None }));
     }
 
-    /// Makes a host the leader of a shard, which gives it a replica. `None` restores the default placement.
-    fn choose_leader(&self, shard: ShardId, host: Option<usize>) {
-        let Some(process) = self.process(host.unwrap_or(0)) else { return };
-        self.change_placement(host.unwrap_or(0), choose_leader(shard, host.map(|_| process.node.peers().me())));
+    /// Makes a host the leader of a shard, which gives it a replica.
+    fn choose_leader(&self, shard: ShardId, host: usize) {
+        let Some(process) = self.process(host) else { return };
+        self.change_placement(host, choose_leader(shard, Some(process.node.peers().me())));
+    }
+
+    /// Shrinks or grows a running host.
+    fn set_shrunk(&self, host: usize, is_shrunk: bool) {
+        let member = self.process(host).expect("the node is running").node.peers().me();
+        self.change_placement(host, NodeFlag::Shrunk.set(member, is_shrunk));
     }
 
     pub(super) fn move_random_replica(&mut self) {
         let (shard, host) = (self.random_shard(), self.serving_host());
-        self.choose_leader(shard, Some(host));
+        self.choose_leader(shard, host);
     }
 
     /// Whether each shard is open on exactly the three nodes that the shard map names, and on the standby.
@@ -104,7 +110,8 @@ impl Scenario {
     }
 
     fn open_replica(&mut self, shard: ShardId, host: usize) {
-        self.world.choose_leader(shard, Some(host));
+        self.world.choose_leader(shard, host);
+        self.world.set_shrunk(host, false);
         let leads = |it: &Process| it.node.groups().status(shard).is_some_and(|view| view.leading);
         self.until(TIMEOUT_MS, "the replica does not open", |it| {
             it.is_healthy() && it.world.process(host).is_some_and(leads)
@@ -113,7 +120,7 @@ impl Scenario {
 
     /// Returns when the replica has begun to close.
     fn close_replica(&mut self, shard: ShardId, host: usize) {
-        self.world.choose_leader(shard, None);
+        self.world.set_shrunk(host, true);
         self.until(TIMEOUT_MS, "the replica does not close", |it| !it.world.replica_hosts(shard).contains(&host));
     }
 
