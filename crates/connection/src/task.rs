@@ -539,7 +539,10 @@ impl<P: Protocol> ConnectionTask<P> {
                     any = true;
                 }
                 Poll::Ready(Err(error)) => return Err(error),
-                Poll::Pending => break,
+                Poll::Pending => {
+                    self.connection.write_blocked();
+                    break;
+                }
             }
         }
         // TLS and WebSocket have output of their own, and may hold bytes for which the socket had no room.

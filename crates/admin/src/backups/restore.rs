@@ -17,6 +17,7 @@ use backup::{QueueEntry, QueueKind};
 use inboxes::{ClientInput, ConnectionHandle, Event, FeatureLevel, ShardInput, ShardSlot};
 use node::Node;
 use queue::{Batch, QueueId};
+use serde_json::json;
 use stream::{Record, StoredChunk};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
@@ -24,6 +25,7 @@ use topology::QueueRecord;
 
 use super::connected_clients::PublisherNames;
 use super::plan::backup_id;
+use super::queue_ttl::KeepAlive;
 use super::record::{Claim, NOTHING_MISSING, Progress};
 use super::{Connection, batches, on_thread, status};
 use crate::Admin;
@@ -53,6 +55,8 @@ struct Source {
     targets: Targets,
     created_ms: u64,
     is_import: bool,
+    /// See [`batches::handover_shift_ms`].
+    shift_ms: u64,
 }
 
 impl Admin {
@@ -76,7 +80,7 @@ impl Admin {
         self.add_pending_routes(&mut plan);
         let mut pauses = keep_pauses(&mut plan.manifest.definitions, &existing);
         let mqtt = self.plan_mqtt_sessions(&mut plan, &existing);
-        let (mut report, replaced) = self.plan_queues(&plan, &existing, &incomplete, &mqtt).await?;
+        let (mut report, replaced, live) = self.plan_queues(&plan, &existing, &incomplete, &mqtt).await?;
         report.notes.append(&mut pauses);
         report.notes.append(&mut retained.notes);
         report.problems.append(&mut retained.problems);
@@ -88,7 +92,9 @@ impl Admin {
         }
         self.check_disk_space(&plan, &report).await?;
         let mut definitions = plan.manifest.definitions.clone();
-        let routes = self.reconcile_definitions(&mut definitions, existing, &replaced, &plan, &mut report).await?;
+        let routes =
+            self.reconcile_definitions(&mut definitions, existing, &replaced, &live, &plan, &mut report).await?;
+        let stopped_links = self.protect_from_parameters(&plan, &mut definitions, &live, &mut report);
         self.check_storage_limits(&plan, &replaced, &mut report).await?;
         let Some(claim) = claim else { return connection.send(Kind::Control, serde_json::to_vec(&report)?).await };
         tracing::info!(messages = plan.manifest.messages(), "restore started");
@@ -106,6 +112,11 @@ impl Admin {
         if !plan.is_import {
             // The next change waits for the commit of this one.
             status::record_restore(&self.node);
+        }
+        let keep_alive =
+            KeepAlive::start(&self.node, plan.manifest.queues.iter().filter(|it| accepted.contains(&it.id)));
+        if !stopped_links.is_empty() {
+            self.restore_definitions(&claim, &plan, &json!({"parameters": stopped_links}), &mut report).await?;
         }
         self.begin_definitions(&claim, &plan, routes).await?;
         // Also after a failure, the queues that were deleted until then are declared again.
@@ -167,7 +178,8 @@ impl Admin {
         let (sender, blocks) = mpsc::channel(MAX_QUEUED_BLOCKS);
         let (node, max_bytes) = (Arc::clone(&self.node), self.max_block_bytes());
         let (created_ms, is_import) = (plan.manifest.created_ms, plan.is_import);
-        let source = Source { targets, created_ms, is_import };
+        let shift_ms = batches::handover_shift_ms(plan.if_exists, created_ms);
+        let source = Source { targets, created_ms, is_import, shift_ms };
         let received = on_thread(move || receive(&node, reader, &source, max_bytes, &sender))?;
         let mut publisher = Publisher::new(&self.node, report.resume_from);
         let mut report = Report::default();
@@ -193,14 +205,15 @@ impl Admin {
             Vec::from_iter(rejected.into_values()).join(", ")
         );
 
+        // The restored queues and bindings have used memory that the plan does not estimate.
+        if self.has_memory_for_retained(&plan.manifest, plan.if_exists, &mut report).await {
+            self.restore_retained(&claim, &plan.manifest, plan.if_exists, &mut report).await?;
+        }
+        keep_alive.finish().await;
         for (entry, record) in entries.iter().filter(|(entry, _)| !entry.live.is_empty()) {
             if self.node.directory().vhost_of(record.id).is_none() {
                 report.problems.push(format!("{entry}, which expired or was deleted during the restore"));
             }
-        }
-        // The restored queues and bindings have used memory that the plan does not estimate.
-        if self.has_memory_for_retained(&plan.manifest, plan.if_exists, &mut report).await {
-            self.restore_retained(&claim, &plan.manifest, plan.if_exists, &mut report).await?;
         }
         self.restore_definitions(&claim, &plan, &last, &mut report).await?;
         if !lacks_queue {
@@ -241,8 +254,9 @@ fn receive(
         for_each_item(&header, &payload, |_, _| {})?;
         let memory = node.shards().memory();
         let batches = if header.kind == Kind::Chunks {
-            if !entry.missing.is_empty() {
-                StoredChunk::renumber(&mut payload, |offset| entry.restored_offset(offset));
+            let shift_ms = if target.settings.stream.max_age_ms.is_some() { source.shift_ms } else { 0 };
+            if !entry.missing.is_empty() || shift_ms > 0 {
+                StoredChunk::rewrite(&mut payload, |offset| entry.restored_offset(offset), shift_ms);
             }
             payload.extend_from_slice(&Record::CHUNKS_TRAILER);
             vec![batches::of_chunks(target, memory.hold(payload))]

@@ -188,6 +188,7 @@ impl Group {
             term_starts: Vec::new(),
             catch_up: super::CatchUp::Unknown,
             fenced_by: None,
+            stall: super::withdrawal::Stall::default(),
             dirty: true,
             failed: false,
         };

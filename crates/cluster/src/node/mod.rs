@@ -92,11 +92,10 @@ pub struct GroupView {
 }
 
 impl GroupView {
-    /// On a leader, the learners that have not caught up.
-    pub fn lagging_learners(&self) -> Vec<MemberId> {
+    /// On a leader, the members that have not caught up.
+    pub fn lagging_members(&self) -> Vec<MemberId> {
         let is_behind = |matched: Index| matched.0 == 0 || matched.0 + crate::group::CAUGHT_UP < self.committed.0;
-        let learners = self.matched.iter().filter(|(member, _)| self.configuration.learners.contains(member));
-        learners.filter(|(_, matched)| is_behind(*matched)).map(|(member, _)| *member).collect()
+        self.matched.iter().filter(|(_, matched)| is_behind(*matched)).map(|(member, _)| *member).collect()
     }
 }
 
@@ -490,6 +489,14 @@ impl Node {
             *group = reopened;
         }
         Ok(())
+    }
+
+    /// Lets a leader step down if the logs of a majority have no room for its entries. `full` has the members with a full log, and
+    /// `connected` has the peers that are up. Call it periodically while any log is full.
+    pub fn step_down_if_stalled(&mut self, id: GroupId, full: &[MemberId], connected: &[MemberId], now: Duration) {
+        if let Some(group) = self.group_mut(id) {
+            group.step_down_if_stalled(full, connected, now);
+        }
     }
 
     /// Passes the result of a [`Fetch`] to its group. An error other than `Gone` stops the group.

@@ -13,6 +13,7 @@ use broker::topology::LeaderLocator;
 use broker::topology::QueueKind;
 
 use super::backends::BackendsDraft;
+use super::data_dir::Location;
 use super::definitions::DefinitionsDraft;
 use super::discovery::Discovery;
 use super::distribution::DistributionDraft;
@@ -78,6 +79,8 @@ const LOST_AFTER_MS: std::ops::RangeInclusive<u64> = 1000..=86_400_000;
 
 /// Most nodes whose majority decides about a message: what a group of the log can have.
 const MAX_REPLICAS: u64 = broker::MAX_MEMBERS as u64;
+/// The lowest `message_log.max_write_rate`. With less, the writes of an election would take longer than its timeout.
+const MIN_WRITE_RATE: u64 = 1 << 20;
 /// Every cluster begins with twelve shards, and their number never shrinks.
 const SHARDS: std::ops::RangeInclusive<u64> = 12..=broker::topology::ShardId::MAX_COUNT as u64;
 /// The downtime after which a node's replicas are rebuilt, in milliseconds. A year means in effect never.
@@ -195,6 +198,8 @@ pub(super) struct Draft {
     pub names_user: bool,
     /// Where RabbitMQ would have its data: a directory, or one with a directory for each node.
     pub rabbitmqs_data: Option<(PathBuf, bool)>,
+    /// The directories that RabbitMQ would use for parts of its data.
+    pub data_locations: Vec<Location>,
     /// Where RabbitMQ would have its log.
     pub log_base: Option<PathBuf>,
     /// The first of the addresses on the command line.
@@ -217,6 +222,15 @@ impl Draft {
     pub(super) fn apply(&mut self, entry: &Entry) -> Result<Option<String>, ConfigError> {
         let words: Vec<&str> = entry.key.iter().map(String::as_str).collect();
         let key = entry.key_text();
+        if matches!(words[..], ["raft" | "stream", "data_dir"]) {
+            let (place, directory) = (entry.place.clone(), entry.value.clone().into());
+            self.data_locations.push(Location { place, setting: key.clone(), directory });
+        }
+        // Its warning depends on other keys.
+        if words == ["mqtt", "default_user"] {
+            self.mqtt.default_user = Some((entry.place.clone(), entry.value.clone()));
+            return Ok(None);
+        }
         match lenient::set(self, &words, &entry.value) {
             Ok(false) => {}
             Ok(true) => return Ok(entry.cut.then(|| format!("{key}: {CUT}"))),
@@ -399,6 +413,12 @@ impl Draft {
             }
             ["classic_queue", "deliver_before_sync"] => config.deliver_before_sync = boolean(value)?,
             ["message_log", "direct_io"] => config.log_direct_io = boolean(value)?,
+            ["message_log", "max_write_rate"] => {
+                config.log_write_rate = size(value, 0..=u64::MAX)?;
+                if (1..MIN_WRITE_RATE).contains(&config.log_write_rate) {
+                    return Err(format!("expected 0, or at least {MIN_WRITE_RATE} bytes per second"));
+                }
+            }
             ["message_log", "sync_delay"] => {
                 let milliseconds = integer(value, "a number of milliseconds", 0..=MAX_SYNC_DELAY_MS)?;
                 config.sync_delay = Duration::from_millis(milliseconds);
@@ -609,9 +629,8 @@ impl Draft {
         config.web_mqtt = self.web_mqtt.finish(WEB_MQTT_PORT, self.named_listener);
         config.stomp_listeners = self.stomp_listeners.finish(STOMP_PORT, self.named_listener);
         config.mqtt_listeners = self.mqtt_listeners.finish(MQTT_PORT, self.named_listener);
-        if !self.identity.sets_anonymous_user() {
-            self.mqtt.restrict_anonymous(&config.logins.anonymous.0);
-        }
+        let implicit_user = (!self.identity.sets_anonymous_user()).then_some(config.logins.anonymous.0.as_str());
+        warnings.extend(self.mqtt.restrict_anonymous(implicit_user));
         config.mqtt_settings = self.mqtt.finish();
         config.stream = self.stream.finish(self.named_listener);
         config.management.disable_stats |= self.disables_collector;

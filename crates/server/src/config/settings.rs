@@ -111,6 +111,8 @@ pub(crate) struct Config {
     pub startup_delay: Duration,
     /// `shovel.topology.predeclared`.
     pub shovels_predeclared: bool,
+    /// `shovel.operating_mode = standard`.
+    pub runs_shovels: bool,
     /// The default TLS options of shovels and federation links.
     pub link_tls: shovel::TlsDefaults,
     /// The virtual host and the format of events.
@@ -141,6 +143,8 @@ pub(crate) struct Config {
     pub integrity: IntegritySettings,
     /// Every sync of a file takes so much longer, to see how a node does on a slow device.
     pub sync_delay: Duration,
+    /// `message_log.max_write_rate`, in bytes per second. 0 means unlimited.
+    pub log_write_rate: u64,
     /// `message_log.direct_io`.
     pub log_direct_io: bool,
     /// `classic_queue.deliver_before_sync`: the default for queues without the policy key or argument.
@@ -194,6 +198,8 @@ pub(crate) struct SocketOptions {
     pub send_buffer_bytes: Option<usize>,
     /// `SO_RCVBUF`.
     pub receive_buffer_bytes: Option<usize>,
+    /// How long a socket may accept no output before the connection closes.
+    pub send_timeout: Option<Duration>,
 }
 
 /// Where clients are served with TLS.
@@ -414,7 +420,7 @@ pub(crate) struct ClusterTls {
 }
 
 /// With fewer a confirmed message could be lost with one node.
-pub(super) const MIN_REPLICAS: usize = 3;
+pub(crate) const MIN_REPLICAS: usize = 3;
 
 /// The virtual hosts and the user that a node without data begins with.
 #[derive(Clone, PartialEq)]
@@ -648,6 +654,7 @@ impl Default for Config {
             listener_connection_max: None,
             startup_delay: Duration::ZERO,
             shovels_predeclared: false,
+            runs_shovels: true,
             link_tls: shovel::TlsDefaults::default(),
             event_exchange: EventExchange::default(),
             reverse_dns_lookups: false,
@@ -665,6 +672,7 @@ impl Default for Config {
             log_budget_bytes: 16 << 30,
             integrity: IntegritySettings::default(),
             sync_delay: Duration::ZERO,
+            log_write_rate: 0,
             log_direct_io: true,
             deliver_before_sync: false,
             total_memory_bytes: None,

@@ -7,7 +7,7 @@ pub(crate) mod places;
 mod queue_settings;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use durable::Store;
 use inboxes::{ClientInput, MetadataInput, ReplicaInput, ShardAddress, ShardInput, ShardSlot, StreamUsers};
@@ -78,9 +78,11 @@ pub struct ShardContext {
     /// The number of backups that read the log and the segments. It stays locked while dead segments are deleted.
     pub(crate) pins: Mutex<usize>,
     integrity: Integrity,
-    /// The number of rejected publishes.
-    pub(crate) rejections: Arc<AtomicU64>,
+    do_clocks_disagree: AtomicBool,
 }
+
+/// Messages are accepted during a pending clock step of up to this many milliseconds. They expire that much too late if it is undone.
+const MAX_ANTICIPATED_STEP_MS: u64 = 60_000;
 
 /// Runs disk I/O on a background thread. Never completes if the runtime shuts down first.
 pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
@@ -121,7 +123,7 @@ impl ShardContext {
             memory,
             is_log_of_others_full: AtomicBool::new(false),
             pins: Mutex::new(0),
-            rejections: Arc::default(),
+            do_clocks_disagree: AtomicBool::new(false),
             integrity: Integrity::new(settings.integrity),
         }
     }
@@ -129,12 +131,6 @@ impl ShardContext {
     /// Whether another node can become a shard's leader, and all nodes can decode batch results.
     pub(crate) fn logs_results(&self) -> bool {
         self.peers.has_links() && self.peers.all_support(inboxes::FeatureLevel::BATCH_RESULTS)
-    }
-
-    /// Reports whether any publish has been rejected since this call.
-    pub fn later_rejections(&self) -> topology::RejectionCheck {
-        let (count, before) = (Arc::clone(&self.rejections), self.rejections.load(Ordering::SeqCst));
-        topology::RejectionCheck(Arc::new(move || count.load(Ordering::SeqCst) != before))
     }
 
     /// The configuration.
@@ -329,6 +325,18 @@ impl ShardContext {
     /// Whether the log of any node has room for removals only.
     pub(crate) fn is_log_full(&self) -> bool {
         self.is_log_of_others_full.load(Ordering::Relaxed) || self.store.is_full()
+    }
+
+    /// Whether the system clocks have stepped far forwards, and the cluster time has not followed yet. If they returned, a message
+    /// with the new time would keep all later ones in its queue from expiring.
+    pub(crate) fn awaits_clock_step(&self) -> bool {
+        let (now_ms, latest_ms) = runtime::clock::bounds_ms();
+        latest_ms.saturating_sub(now_ms) > MAX_ANTICIPATED_STEP_MS && !self.do_clocks_disagree.load(Ordering::Relaxed)
+    }
+
+    /// Records whether no majority agrees on the time. That can last, so it blocks no messages.
+    pub fn set_clocks_disagree(&self, do_disagree: bool) {
+        self.do_clocks_disagree.store(do_disagree, Ordering::Relaxed);
     }
 
     /// Records whether the log of another node has room for removals only.
