@@ -10,7 +10,7 @@ use replication::{FeatureLevel, NodeMessage, ShardStatus};
 use shards::Shards;
 use topology::ShardId;
 
-/// The longest time between two announcements. A new leader or configuration is announced at once.
+/// The longest time between two announcements. A new leader, configuration or link causes one at once.
 const MAX_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the measured size of a shard is used. Measuring it visits every queue.
 const SIZE_TTL: Duration = Duration::from_secs(2);
@@ -18,7 +18,7 @@ const SIZE_TTL: Duration = Duration::from_secs(2);
 /// Runs until the node exits.
 pub(crate) async fn announce_shards(shards: Arc<Shards>) {
     let (peers, groups, mut changes) = (shards.peers(), shards.groups(), shards.membership().watch_placement());
-    while !shards.membership().shard_map().needs_announcements() {
+    while !shards.membership().needs_announcements() {
         if changes.changed().await.is_err() {
             return;
         }

@@ -33,7 +33,11 @@ pub(crate) fn changes(shards: &Shards, stored: &StoredPlacement, scale: &Scale, 
     let may_return = |node: &MemberId| planned.contains(node) && peers.downtime(*node) <= scale.replace_after;
     let is_eligible = |node: &MemberId| !stored.shrunk.contains(node) && (connected.contains(node) || may_return(node));
     let eligible: Vec<MemberId> = members.iter().copied().filter(is_eligible).collect();
-    let inputs = if is_partial { plan_inputs(map.rules(), scale.factor, &eligible) } else { Value::Null };
+    let mut inputs = if is_partial { plan_inputs(map.rules(), scale.factor, &eligible) } else { Value::Null };
+    if is_partial && eligible.len() < scale.factor {
+        // The shrunk nodes that are running then receive replicas.
+        inputs["reserves"] = members.iter().filter(|node| connected.contains(node)).count().into();
+    }
     let store = shards.store();
     let free_bytes = peers.list().into_iter().filter_map(|peer| Some((peer.member, peer.free_bytes?)));
     let free_bytes = free_bytes.chain(store.fs().free_bytes(store.dir()).map(|bytes| (peers.me(), bytes)));

@@ -147,6 +147,7 @@ impl Driver {
         groups.with_node(|node, now| node.link_up(member, now));
         groups.table().broadcast(|| ShardInput::Link { member, is_up: true });
         groups.metadata().send(MetadataInput::Link(member));
+        groups.repeat_announcements();
         true
     }
 

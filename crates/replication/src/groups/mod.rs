@@ -204,7 +204,12 @@ impl Groups {
         }
     }
 
-    /// Waits until this node has begun to lead a group, or a configuration has changed. Only one task may wait.
+    /// A node has connected, and may have missed announcements.
+    pub(crate) fn repeat_announcements(&self) {
+        self.status_changed.notify_one();
+    }
+
+    /// Waits until this node has begun to lead a group, a configuration has changed, or a node has connected. Only one task may wait.
     pub async fn status_changed(&self) {
         self.status_changed.notified().await;
     }

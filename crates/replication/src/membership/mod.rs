@@ -61,7 +61,7 @@ pub struct Membership {
     lost: RwLock<BTreeSet<MemberId>>,
     /// Computed from the members, `rules` and `lost`. Locked before the Raft groups.
     shard_map: Mutex<Arc<ShardMap>>,
-    /// The epochs of the recovered groups, from the applied metadata. They only grow, so they apply before that is current. Locked
+    /// The epochs of the groups that have a record, from the applied metadata. They only grow, so they apply before that is current. Locked
     /// before the Raft groups.
     epochs: Mutex<BTreeMap<GroupId, u64>>,
     /// Changes with `shard_map` and `epochs`.

@@ -62,18 +62,26 @@ impl Membership {
     pub fn set_standbys_and_epochs(&self, standbys: &BTreeSet<MemberId>, epochs: BTreeMap<GroupId, u64>) {
         self.peers.set_standbys(standbys);
         let mut known = self.epochs.lock();
-        let raised: Vec<_> =
-            epochs.into_iter().filter(|(group, epoch)| *epoch > *known.get(group).unwrap_or(&0)).collect();
+        let is_new = |(group, epoch): &(GroupId, u64)| known.get(group).is_none_or(|known| known < epoch);
+        let mut raised: Vec<_> = epochs.into_iter().filter(is_new).collect();
         known.extend(raised.iter().copied());
         drop(known);
         if raised.is_empty() {
             return;
         }
+        raised.retain(|(_, epoch)| *epoch > 0);
         self.fence_groups();
         for (shard, epoch) in raised.into_iter().filter_map(|(group, epoch)| Some((group_shard(group)?, epoch))) {
             self.groups.table().durable_mailbox(shard).send(ShardInput::Recovered(cluster::first_term(epoch)));
         }
         self.placement_changes.send_replace(());
+    }
+
+    /// Whether leaders announce their shards. That must not wait for current metadata: a node without a replica has only a short time to
+    /// report its consumers to a new leader. The first plan needs announcements too, because a new node has no replicas.
+    pub fn needs_announcements(&self) -> bool {
+        let has_records = !self.epochs.lock().is_empty();
+        has_records || self.shard_map().outnumbers_factor()
     }
 
     /// The number of forced recoveries of a shard.

@@ -22,12 +22,7 @@ impl ShardMap {
         self.rules.shards.keys().any(|group| self.rules.partial_record(*group, &self.members).is_some())
     }
 
-    /// Whether leaders announce their shards. The first plan already needs that, because a new node has no replicas.
-    pub fn needs_announcements(&self) -> bool {
-        !self.rules.shards.is_empty() || self.outnumbers_factor()
-    }
-
-    fn outnumbers_factor(&self) -> bool {
+    pub(super) fn outnumbers_factor(&self) -> bool {
         self.rules.factor.is_some_and(|factor| self.rules.without_standbys(&self.members).len() > factor)
     }
 
