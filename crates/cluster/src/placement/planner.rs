@@ -3,6 +3,7 @@
 //! A record only says what is desired. The shard's leader changes the Raft configuration, and a node deletes a replica only after
 //! that leader has confirmed its removal. An outdated record can therefore cause a needless copy, but no loss.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use storage::GroupId;
@@ -177,17 +178,42 @@ impl Planner<'_> {
         }
         idle.sort_by_key(|(record, _)| record.replicas.iter().filter(|node| self.is_healthy(**node)).count());
         for (record, report) in idle {
+            self.replace_full_target(record, report.bytes);
             let has_room = |node: &MemberId| {
                 let copying = incoming.get(node).map_or(&[][..], Vec::as_slice);
                 let needed = copying.iter().fold(report.bytes, |sum, it| sum.saturating_add(*it));
-                copying.len() < MAX_INCOMING_MOVES
-                    && self.room.get(node).is_none_or(|room| needed <= room / ROOM_PER_BYTE)
+                copying.len() < MAX_INCOMING_MOVES && self.fits(*node, needed)
             };
             if let Some(next) = self.next_step(record, report, has_room) {
                 record.next = next;
                 record.incoming().into_iter().for_each(|node| incoming.entry(node).or_default().push(report.bytes));
             }
         }
+    }
+
+    fn fits(&self, node: MemberId, bytes: u64) -> bool {
+        self.room.get(&node).is_none_or(|room| bytes <= room / ROOM_PER_BYTE)
+    }
+
+    /// Replaces a target that has no space for a shard which lacks a replica or must leave a node. A move that only evens out the
+    /// load waits for the space instead.
+    fn replace_full_target(&self, record: &mut ShardRecord, bytes: u64) {
+        let ShardRecord { replicas, target, .. } = record;
+        let is_full = |node: &MemberId| !replicas.contains(node) && !self.fits(*node, bytes);
+        let is_required = replicas.iter().filter(|node| self.eligible.contains(node)).count() < self.factor;
+        let Some(full) = target.iter().copied().find(is_full).filter(|_| is_required) else { return };
+        let in_same_zone = |node: MemberId| {
+            let zone = self.rules.zone_of(node);
+            target.iter().filter(|it| **it != full && zone.is_some() && self.rules.zone_of(**it) == zone).count()
+        };
+        let candidates =
+            self.eligible.iter().filter(|it| !target.contains(it) && self.is_healthy(**it) && !is_full(it));
+        let Some(&other) = candidates.min_by_key(|node| (in_same_zone(**node), Reverse(self.room.get(*node)))) else {
+            return;
+        };
+        target.retain(|node| *node != full);
+        target.push(other);
+        target.sort_unstable();
     }
 
     fn is_healthy(&self, node: MemberId) -> bool {

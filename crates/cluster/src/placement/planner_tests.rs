@@ -186,6 +186,20 @@ fn moves_wait_for_disk_space_and_not_for_shards_without_a_leader() {
 }
 
 #[test]
+fn the_replicas_of_a_failed_or_shrunk_node_go_to_the_nodes_that_have_space() {
+    for has_failed in [true, false] {
+        let mut model = Model::new(6, 3, 11);
+        model.converge();
+        let before = model.counts(true)[1];
+        model.room.insert(member(2), 0);
+        if has_failed { &mut model.down } else { &mut model.shrunk }.insert(member(1));
+        (0..200).for_each(|round| model.step(round == 0));
+        assert!(model.rules.shards.values().all(|record| record.replicas.len() == 3));
+        assert_eq!(model.counts(true)[..2], [0, before]);
+    }
+}
+
+#[test]
 fn no_running_replica_is_given_up_while_a_remaining_one_lags() {
     let mut model = Model::new(5, 3, 8);
     model.reports.values_mut().for_each(|report| report.lagging = vec![member(1)]);
