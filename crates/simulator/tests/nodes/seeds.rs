@@ -63,6 +63,12 @@ fn a_transfer_to_a_closed_replica_does_not_delay_a_new_one() {
     run_plan(12, Plan::MovingReplicas);
 }
 
+/// In this seed, a node leads a shard while it is still starting. The nodes without a replica must learn that in time.
+#[test]
+fn a_starting_node_announces_the_shards_that_it_leads() {
+    run_plan(17, Plan::Scaling);
+}
+
 fn run_seeds(default_seeds: u64, run: fn(u64) -> Summary) {
     let seeds = match number("WARRENMQ_SIM_SEED") {
         Some(seed) => seed..seed + 1,
