@@ -166,8 +166,11 @@ impl Planner<'_> {
             let has_failed = |node: &MemberId| self.lost.contains(node) || !record.target.contains(node);
             // A step that only removes replicas can wait for a learner that has failed.
             let is_stuck = |node: &MemberId| !self.is_healthy(*node) && has_failed(node);
+            let is_given_up = |node: &MemberId| self.is_healthy(*node) && !record.next.contains(node);
+            // A replica has failed since the step began, so the step would keep it in place of a running one.
+            let is_unsafe = record.next.iter().any(is_stuck) && record.replicas.iter().any(is_given_up);
             match record.incoming() {
-                Some(node) if has_failed(&node) => record.next.clone_from(&record.replicas),
+                Some(node) if has_failed(&node) || is_unsafe => record.next.clone_from(&record.replicas),
                 Some(node) => incoming.entry(node).or_default().push(report.bytes),
                 None if record.next.iter().any(is_stuck) => record.next.clone_from(&record.replicas),
                 None => {}
