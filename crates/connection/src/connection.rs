@@ -22,9 +22,10 @@ pub(crate) struct Connection<P> {
     pub(crate) wire: Wire,
     protocol: P,
     last_read: Instant,
+    /// When the socket last accepted output, or began to refuse it.
     last_write: Instant,
-    /// When the send timeout expires. It is set while the socket accepts no output.
-    send_deadline: Option<Instant>,
+    /// The socket accepts no output, and the send timeout is running.
+    is_write_blocked: bool,
     /// The client has been silent for a while. It is read despite a full outbox, to find out whether it is alive.
     is_probing: bool,
     /// The client has timed out, so its remaining output is dropped.
@@ -48,7 +49,7 @@ impl<P: Protocol> Connection<P> {
             protocol,
             last_read,
             last_write,
-            send_deadline: None,
+            is_write_blocked: false,
             is_probing: false,
             is_timed_out: false,
             write_failed_at: None,
@@ -238,7 +239,7 @@ impl<P: Protocol> Connection<P> {
     /// The socket has taken this many bytes of the outbox.
     pub(crate) fn written(&mut self, bytes: usize) {
         self.wire.outbox.advance(bytes);
-        (self.last_write, self.send_deadline) = (self.session.now(), None);
+        (self.last_write, self.is_write_blocked) = (self.session.now(), false);
         self.session.written(bytes, self.wire.outbox.len());
         self.take_outputs();
         self.wire.outbox.shrink();
@@ -251,9 +252,13 @@ impl<P: Protocol> Connection<P> {
 
     /// The socket accepts no more output for now. This starts the send timeout.
     pub(crate) fn write_blocked(&mut self) {
-        if let Some(timeout) = self.wire.send_timeout {
-            self.send_deadline.get_or_insert(self.session.now() + timeout);
+        if self.wire.send_timeout.is_some() && !self.is_write_blocked {
+            (self.last_write, self.is_write_blocked) = (self.session.now(), true);
         }
+    }
+
+    fn send_deadline(&self) -> Option<Instant> {
+        self.wire.send_timeout.filter(|_| self.is_write_blocked).map(|timeout| self.last_write + timeout)
     }
 
     /// When the output moves to disk, unless the client reads before.
@@ -330,7 +335,7 @@ impl<P: Protocol> Connection<P> {
                     check.map(|interval| self.session.now() + interval),
                     self.session.next_tick(),
                     self.deadlock_at(),
-                    self.send_deadline,
+                    self.send_deadline(),
                 ]
                 .into_iter()
                 .flatten()
@@ -357,7 +362,7 @@ impl<P: Protocol> Connection<P> {
             Phase::Handshake if now >= self.session.created_at() + self.wire.handshake_timeout => {
                 self.time_out(Timeout::Handshake);
             }
-            Phase::Running if self.send_deadline.is_some_and(|at| at <= now) => {
+            Phase::Running if self.send_deadline().is_some_and(|at| at <= now) => {
                 tracing::warn!(connection = %self.session.log_name(), "send timeout: the client does not read; closing the connection");
                 self.hang_up();
                 self.is_timed_out = true;
