@@ -4,7 +4,8 @@
     benches/cluster.py failover --queues 100000
     benches/cluster.py failover --messages 5000000
     benches/cluster.py scale --nodes 3,9 --set cluster.replication_factor=3
-    benches/cluster.py scale --nodes 3,9 --set cluster.replication_factor=3 --set message_log.max_write_rate=4MiB --messages 72000
+    benches/cluster.py scale --nodes 3,9 --set cluster.replication_factor=3 --messages 72000 \\
+        --set message_log.max_write_rate=4MiB
 
 All nodes run on this host. CPU time is reported next to elapsed time, because it depends less on other load.
 Requires Linux and only the Python standard library.
@@ -252,13 +253,17 @@ def failover(options):
 
 def scale(options):
     """Measures a flow through all queues, and then a backlog. Clients connect to any node, wherever their queue is."""
-    print("nodes  shards  messages/s  per CPU second: all nodes  busiest node  written per body byte, busiest node  share stored")
+    print(
+        "nodes  shards  messages/s  per CPU second: all nodes  busiest node"
+        "  written per body byte, busiest node  share stored"
+    )
     for count in options.nodes:
         with cluster(options, count) as nodes:
             nodes[0].import_queues([f"load-{number}" for number in range(options.queues)], BALANCED)
             uris = ",".join(f"127.0.0.1:{node.port}" for node in random.Random(1).choices(nodes, k=2 * options.queues))
             each = options.messages // options.queues
-            queues = ["-p", "--queue-pattern", "load-%d", "--queue-pattern-from", 0, "--queue-pattern-to", options.queues - 1]
+            queues = ["-p", "--queue-pattern", "load-%d", "--queue-pattern-from", 0]
+            queues += ["--queue-pattern-to", options.queues - 1]
             load = ["--uri", uris, *queues, "-s", options.size, "-c", options.confirm]
             before, started = [(node.cpu_seconds(), written(node)) for node in nodes], time.monotonic()
             nodes[0].perf(*load, "-C", each, "-q", 1000, "-A", 100)
@@ -270,8 +275,9 @@ def scale(options):
             shards = list_shards(nodes[0])
             stored = max(sum(it["bytes"] for it in shards if node.name in it["replicas"]) for node in nodes)
             print(
-                f"{count:5}  {len(shards):6}  {total / elapsed:10.0f}  {total / sum(cpu):25.0f}  {total / max(cpu):12.0f}"
-                f"  {disk / total / options.size:35.2f}  {stored / sum(it['bytes'] for it in shards):12.2f}"
+                f"{count:5}  {len(shards):6}  {total / elapsed:10.0f}  {total / sum(cpu):25.0f}"
+                f"  {total / max(cpu):12.0f}  {disk / total / options.size:35.2f}"
+                f"  {stored / sum(it['bytes'] for it in shards):12.2f}"
             )
 
 

@@ -362,6 +362,7 @@ fn example_file_has_known_keys_alone_and_the_defaults_it_claims() {
     let samples = [
         "data_dir",
         "cluster_name",
+        "cluster_formation.aws",
         "cluster_formation.classic_config",
         "cluster_formation.consul",
         "cluster_formation.dns",
