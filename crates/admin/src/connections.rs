@@ -311,7 +311,7 @@ impl Admin {
         let mut records: Vec<_> = consumers.iter().map(|(_, record, _)| Arc::clone(record)).collect();
         records.sort_unstable_by_key(|record| record.id);
         records.dedup_by_key(|record| record.id);
-        let streams = self.node.shards().context().stream_statuses(&records).await;
+        let streams = shards::stream_statuses(self.node.shards().context(), &records).await;
         let rows = consumers.iter().filter_map(|&(handle, ref record, consumer)| {
             let id = ConsumerId { connection: handle.id.0, local: consumer.local };
             let info = handle.info.get()?;

@@ -265,7 +265,7 @@ impl Admin {
             (self.node.shards().slot(record), move |token: Token| Op::Count { queue, token })
         };
         let replies = self.link.ask(records.iter().map(question)).await;
-        let streams = self.node.shards().context().stream_statuses(records).await;
+        let streams = shards::stream_statuses(self.node.shards().context(), records).await;
         let count = |(reply, record): (Option<Reply>, &Arc<QueueRecord>)| match reply {
             Some(Reply::Counts(counts)) => {
                 let stream = streams.get(&record.id);
@@ -280,7 +280,7 @@ impl Admin {
     /// The status of the streams among these queues, if one of the fields needs it.
     async fn stream_fields(&self, records: &[Arc<QueueRecord>], fields: &[&str]) -> FxHashMap<QueueId, Status> {
         let is_needed = fields.iter().any(|field| matches!(*field, "segments" | "committed_offset"));
-        self.node.shards().context().stream_statuses(if is_needed { records } else { &[] }).await
+        shards::stream_statuses(self.node.shards().context(), if is_needed { records } else { &[] }).await
     }
 
     fn queue_row(

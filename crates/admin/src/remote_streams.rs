@@ -38,7 +38,7 @@ fn no_replica(record: &QueueRecord) -> AdminError {
 impl Admin {
     /// The size and offsets of a stream, wherever it is stored.
     pub(crate) async fn stream_status(&self, record: &Arc<QueueRecord>) -> Result<Status, AdminError> {
-        self.node.shards().context().status_of_stream(record).await.ok_or_else(|| no_replica(record))
+        shards::status_of_stream(self.node.shards().context(), record).await.ok_or_else(|| no_replica(record))
     }
 
     /// Asks the replicas of a stream, the leader first, until `decode` accepts a response.

@@ -46,6 +46,9 @@ pub use context::integrity_state::{Corruption, Integrity, IntegrityCounts, Integ
 pub use context::places::Place;
 pub use context::{PendingDeadLetter, ShardContext, ShardSettings};
 pub use fetch::streams::protocol::{FetchedChunks, StreamLookup};
+pub use fetch::streams::{
+    await_stream_offset, fetch_stream_chunks, look_up_in_stream, status_of_stream, stream_statuses,
+};
 pub use integrity::scrubber::{ScrubReport, scrub};
 pub use integrity::start_integrity_tasks;
 pub use keeper::LogKeeper;

@@ -218,7 +218,7 @@ impl Connection {
             if !self.node.alarms().is_disk_short() {
                 self.client.commit(stream, self.node.connections().new_id()).await;
             }
-            self.node.shards().look_up_in_stream(stream, lookup).await
+            shards::look_up_in_stream(self.node.shards().context(), stream, lookup).await
         };
         tokio::time::timeout(CATCH_UP_PATIENCE, ask).await.map_err(|_| Code::StreamNotAvailable)
     }
@@ -409,7 +409,7 @@ impl Connection {
 
     async fn stream_stats(&mut self, correlation: u32, name: &str) {
         let (code, status) = match self.readable(name).await {
-            Ok(stream) => match self.node.shards().context().status_of_stream(&stream).await {
+            Ok(stream) => match shards::status_of_stream(self.node.shards().context(), &stream).await {
                 None => (Code::StreamNotAvailable, None),
                 status => (Code::Ok, status),
             },

@@ -82,7 +82,7 @@ impl Admin {
             let emptied: Vec<_> =
                 replaced.entries().filter(|it| it.vhost == name).filter_map(|it| self.target_of(plan, it)).collect();
             let figures = self.figures_of(&emptied).await;
-            let streams = self.node.shards().context().stream_statuses(&emptied).await;
+            let streams = shards::stream_statuses(self.node.shards().context(), &emptied).await;
             let sizes = emptied.iter().map(|record| match record.id.is_stream() {
                 true => streams.get(&record.id).map_or(0, |it| it.bytes),
                 false => figures.get(&record.id).map_or(0, |it| it.ready_bytes + it.unacked_bytes),

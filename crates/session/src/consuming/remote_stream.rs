@@ -50,7 +50,7 @@ impl RemoteStream {
 
     /// The offset of a start position. Returns `None` on timeout.
     pub(super) async fn resolve(&self, from: OffsetSpec) -> Option<u64> {
-        timeout(RESOLVE_TIMEOUT, self.shards.look_up_in_stream(&self.record, StreamLookup::Position(from)))
+        timeout(RESOLVE_TIMEOUT, shards::look_up_in_stream(&self.shards, &self.record, StreamLookup::Position(from)))
             .await
             .ok()?
     }
@@ -61,7 +61,7 @@ impl RemoteStream {
         tokio::spawn(async move {
             tokio::select! {
                 () = waiting.closed() => return,
-                () = this.shards.await_stream_offset(this.shard, this.record.id, offset) => {}
+                () = shards::await_stream_offset(&this.shards, this.shard, this.record.id, offset) => {}
             }
             drop(waiting);
             signal.wake();
@@ -83,7 +83,7 @@ impl RemoteStream {
             let (FetchedChunks { chunks, next_offset, end }, _read_permit) = tokio::select! {
                 biased;
                 _ = &mut guard_dropped => return,
-                fetched = this.shards.fetch_stream_chunks(this.shard, this.record.id, offset, this.filter.clone()) => fetched,
+                fetched = shards::fetch_stream_chunks(&this.shards, this.shard, this.record.id, offset, this.filter.clone()) => fetched,
             };
             let position = ReadPosition::Remote { offset: next_offset, is_at_end: next_offset >= end };
             match scan_permits.filter(|_| !filters.are_none()) {

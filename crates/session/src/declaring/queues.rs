@@ -156,7 +156,7 @@ pub(crate) fn counted(cx: &mut Context, channel: u16, name: &str, counts: Counts
     }
     let (token, handle) = (cx.channels.begin(channel, Pending::CountStream(name.into())), Arc::downgrade(&cx.handle));
     tokio::spawn(async move {
-        let ready = shards.status_of_stream(&stream).await.map_or(0, |status| status.messages);
+        let ready = shards::status_of_stream(&shards, &stream).await.map_or(0, |status| status.messages);
         if let Some(handle) = handle.upgrade() {
             handle
                 .mailbox

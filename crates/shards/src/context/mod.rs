@@ -5,6 +5,7 @@ mod dead_letter_sources;
 pub(crate) mod integrity_state;
 pub(crate) mod places;
 mod queue_settings;
+pub(crate) mod remote_streams;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,6 +25,7 @@ use self::body_cache::BodyCache;
 use self::dead_letter_sources::DeadLetterSources;
 use self::integrity_state::{Integrity, IntegritySettings};
 use self::queue_settings::ChangedSettings;
+use self::remote_streams::RemoteStreams;
 
 /// A message for the dead-letter publisher.
 #[derive(Debug)]
@@ -59,7 +61,7 @@ pub struct ShardContext {
     /// The mailbox of the dead-letter publisher. Each queue limits its dead letters in flight.
     letters: Arc<Mailbox<PendingDeadLetter>>,
     stream_users: StreamUsers,
-    pub(crate) remote_streams: crate::fetch::streams::RemoteStreams,
+    pub(crate) remote_streams: RemoteStreams,
     /// Durable queues that were declared or changed during the replay of the metadata. `None` after the replay.
     withheld: Mutex<Option<FxHashSet<QueueId>>>,
     /// Held for writing while a snapshot replaces the metadata, so that no shard sees half of it.
@@ -115,7 +117,7 @@ impl ShardContext {
             failure: Failure::default(),
             letters: Arc::default(),
             stream_users: StreamUsers::default(),
-            remote_streams: crate::fetch::streams::RemoteStreams::default(),
+            remote_streams: RemoteStreams::default(),
             withheld: Mutex::new(Some(FxHashSet::default())),
             metadata_install: RwLock::default(),
             changed_settings: (0..own_shards).map(|_| ChangedSettings::default()).collect(),

@@ -1,6 +1,8 @@
-//! The leader and the voters of each shard, by node name.
+//! The leader, the voters and the replicas of each shard.
 
+use cluster::MemberId;
 use durable::shard_group;
+use inboxes::FeatureLevel;
 use topology::{QueueRecord, ShardId};
 
 use crate::context::ShardContext;
@@ -23,6 +25,25 @@ impl Place {
 }
 
 impl ShardContext {
+    /// Whether reads of a shard use this node's files. During a rolling upgrade, every node has a replica and must use it.
+    pub fn reads_locally(&self, shard: ShardId) -> bool {
+        self.groups().has_current_replica(shard) || !self.peers().all_support(FeatureLevel::PARTIAL_REPLICATION)
+    }
+
+    /// Whether a record is that of a stream that this node reads from other nodes.
+    pub fn is_remote_stream(&self, record: &QueueRecord) -> bool {
+        record.id.is_stream() && record.location.shard().is_some_and(|shard| !self.reads_locally(shard))
+    }
+
+    /// The connected nodes with a replica of a shard, the leader first.
+    pub fn connected_replicas(&self, shard: ShardId) -> Vec<MemberId> {
+        let (leader, configuration) = (self.groups().leader(shard), self.groups().configuration(shard));
+        let mut replicas = self.peers().connected();
+        replicas.retain(|it| Some(*it) == leader || configuration.as_ref().is_none_or(|known| known.contains(*it)));
+        replicas.sort_by_key(|member| Some(*member) != leader);
+        replicas
+    }
+
     /// The leader and the voters of a queue.
     pub fn places_of(&self, queue: &QueueRecord) -> (Option<String>, Vec<String>) {
         let place = self.place_of(queue);

@@ -255,7 +255,7 @@ impl ShardContext {
         }
     }
 
-    /// The size and offsets of a stream on this node. [`Self::stream_statuses`] also covers the streams of other nodes.
+    /// The size and offsets of a stream on this node. [`crate::stream_statuses`] also covers the streams of other nodes.
     pub fn stream_status(&self, queue: QueueId) -> Option<Status> {
         self.store().streams().find(queue.0).map(|stream| stream.status())
     }

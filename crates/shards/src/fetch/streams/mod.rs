@@ -11,14 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cluster::MemberId;
-use inboxes::FeatureLevel;
-use parking_lot::Mutex;
 use queue::QueueId;
 use rustc_hash::FxHashMap;
 use storage::varint;
 use stream::{FilterSpec, Status};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use topology::{QueueRecord, ShardId};
@@ -30,161 +27,123 @@ use crate::context::ShardContext;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a listing waits for the status of remote streams.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
-/// The reads that a node has in flight. Those of the largest cluster fit into one node's queue of incoming requests.
-const MAX_READS: usize = replication::MAX_QUEUED_REQUESTS / cluster::MAX_MEMBERS;
 
-/// The state that the consumers of remote streams share.
-#[derive(Debug)]
-pub(crate) struct RemoteStreams {
-    read_permits: Semaphore,
-    /// The next offset of each stream for which consumers wait. Each entry has a task that polls a replica.
-    ends: Mutex<FxHashMap<QueueId, watch::Sender<u64>>>,
-}
-
-impl Default for RemoteStreams {
-    fn default() -> Self {
-        Self { read_permits: Semaphore::new(MAX_READS), ends: Mutex::default() }
+/// Asks each replica once, until `decode` accepts a response. This node counts, because its replica can open at any time.
+async fn ask_replicas<T>(
+    context: &ShardContext,
+    shard: ShardId,
+    request: Request,
+    decode: impl Fn(&[u8]) -> Option<T>,
+) -> Option<T> {
+    let (encoded, decode) = (request.encode(shard), |bytes: &[u8]| decode(bytes.strip_prefix(&[ANSWERED])?));
+    if let Some(answer) = server::respond(context, shard, request).await.and_then(|bytes| decode(&bytes)) {
+        return Some(answer);
     }
-}
-
-impl ShardContext {
-    /// Whether reads of a shard use this node's files. During a rolling upgrade, every node has a replica and must use it.
-    pub fn reads_locally(&self, shard: ShardId) -> bool {
-        self.groups().has_current_replica(shard) || !self.peers().all_support(FeatureLevel::PARTIAL_REPLICATION)
-    }
-
-    /// Whether a record is that of a stream that this node reads from other nodes.
-    pub fn is_remote_stream(&self, record: &QueueRecord) -> bool {
-        record.id.is_stream() && record.location.shard().is_some_and(|shard| !self.reads_locally(shard))
-    }
-
-    /// The connected nodes with a replica of a shard, the leader first.
-    pub fn connected_replicas(&self, shard: ShardId) -> Vec<MemberId> {
-        let (leader, configuration) = (self.groups().leader(shard), self.groups().configuration(shard));
-        let mut replicas = self.peers().connected();
-        replicas.retain(|it| Some(*it) == leader || configuration.as_ref().is_none_or(|known| known.contains(*it)));
-        replicas.sort_by_key(|member| Some(*member) != leader);
-        replicas
-    }
-
-    /// Asks each replica once, until `decode` accepts a response. This node counts, because its replica can open at any time.
-    async fn ask_replicas<T>(
-        &self,
-        shard: ShardId,
-        request: Request,
-        decode: impl Fn(&[u8]) -> Option<T>,
-    ) -> Option<T> {
-        let (encoded, decode) = (request.encode(shard), |bytes: &[u8]| decode(bytes.strip_prefix(&[ANSWERED])?));
-        if let Some(answer) = server::respond(self, shard, request).await.and_then(|bytes| decode(&bytes)) {
+    for replica in context.connected_replicas(shard) {
+        if let Some(answer) = super::request(context, replica, Bytes::clone(&encoded)).await.and_then(|it| decode(&it))
+        {
             return Some(answer);
         }
-        for replica in self.connected_replicas(shard) {
-            if let Some(answer) = super::request(self, replica, Bytes::clone(&encoded)).await.and_then(|it| decode(&it))
-            {
-                return Some(answer);
-            }
-        }
-        None
     }
+    None
+}
 
-    /// The status of the streams among these queues, wherever they are stored. A stream is missing if no replica responds in time.
-    pub async fn stream_statuses(self: &Arc<Self>, records: &[Arc<QueueRecord>]) -> FxHashMap<QueueId, Status> {
-        let mut by_shard: BTreeMap<ShardId, Vec<QueueId>> = BTreeMap::new();
-        for record in records.iter().filter(|record| record.id.is_stream()) {
-            record.location.shard().into_iter().for_each(|shard| by_shard.entry(shard).or_default().push(record.id));
-        }
-        let (mut statuses, mut requests) = (FxHashMap::default(), JoinSet::new());
-        for (shard, streams) in by_shard {
-            if self.reads_locally(shard) {
-                statuses.extend(streams.into_iter().filter_map(|id| Some((id, self.stream_status(id)?))));
-                continue;
-            }
-            for streams in streams.chunks(MAX_STREAMS).map(<[QueueId]>::to_vec) {
-                let context = Arc::clone(self);
-                requests.spawn(timeout(STATUS_TIMEOUT, async move {
-                    let decode = |mut input: &[u8]| -> Option<Vec<_>> {
-                        streams.iter().map(|id| Some((*id, take_status(&mut input)?))).collect()
-                    };
-                    context.ask_replicas(shard, Request::Status(streams.clone()), decode).await
-                }));
-            }
-        }
-        statuses.extend(requests.join_all().await.into_iter().flatten().flatten().flatten());
-        statuses
+/// The status of the streams among these queues, wherever they are stored. A stream is missing if no replica responds in time.
+pub async fn stream_statuses(context: &Arc<ShardContext>, records: &[Arc<QueueRecord>]) -> FxHashMap<QueueId, Status> {
+    let mut by_shard: BTreeMap<ShardId, Vec<QueueId>> = BTreeMap::new();
+    for record in records.iter().filter(|record| record.id.is_stream()) {
+        record.location.shard().into_iter().for_each(|shard| by_shard.entry(shard).or_default().push(record.id));
     }
-
-    /// [`Self::stream_statuses`] for one stream.
-    pub async fn status_of_stream(self: &Arc<Self>, record: &Arc<QueueRecord>) -> Option<Status> {
-        self.stream_statuses(std::slice::from_ref(record)).await.remove(&record.id)
+    let (mut statuses, mut requests) = (FxHashMap::default(), JoinSet::new());
+    for (shard, streams) in by_shard {
+        if context.reads_locally(shard) {
+            statuses.extend(streams.into_iter().filter_map(|id| Some((id, context.stream_status(id)?))));
+            continue;
+        }
+        for streams in streams.chunks(MAX_STREAMS).map(<[QueueId]>::to_vec) {
+            let context = Arc::clone(context);
+            requests.spawn(timeout(STATUS_TIMEOUT, async move {
+                let decode = |mut input: &[u8]| -> Option<Vec<_>> {
+                    streams.iter().map(|id| Some((*id, take_status(&mut input)?))).collect()
+                };
+                ask_replicas(&context, shard, Request::Status(streams.clone()), decode).await
+            }));
+        }
     }
+    statuses.extend(requests.join_all().await.into_iter().flatten().flatten().flatten());
+    statuses
+}
 
-    /// Asks a stream's leader for a number. It waits for an election, so the caller needs a timeout.
-    pub async fn look_up_in_stream(&self, record: &QueueRecord, lookup: StreamLookup) -> Option<u64> {
-        let (shard, request) = (record.location.shard()?, Request::Lookup(record.id, lookup));
-        loop {
-            if let Some(number) = self.ask_replicas(shard, request.clone(), |mut input| take_optional(&mut input)).await
-            {
-                return number;
-            }
+/// [`stream_statuses`] for one stream.
+pub async fn status_of_stream(context: &Arc<ShardContext>, record: &Arc<QueueRecord>) -> Option<Status> {
+    stream_statuses(context, std::slice::from_ref(record)).await.remove(&record.id)
+}
+
+/// Asks a stream's leader for a number. It waits for an election, so the caller needs a timeout.
+pub async fn look_up_in_stream(context: &ShardContext, record: &QueueRecord, lookup: StreamLookup) -> Option<u64> {
+    let (shard, request) = (record.location.shard()?, Request::Lookup(record.id, lookup));
+    loop {
+        if let Some(number) = ask_replicas(context, shard, request.clone(), |mut input| take_optional(&mut input)).await
+        {
+            return number;
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Reads about 256 KiB of a stream. It tries until a replica responds. The permit limits the memory of a node's reads.
+pub async fn fetch_stream_chunks(
+    context: &ShardContext,
+    shard: ShardId,
+    stream: QueueId,
+    offset: u64,
+    filter: Option<FilterSpec>,
+) -> (FetchedChunks, impl Send + use<'_>) {
+    let request = Request::Read { stream, offset, filter };
+    // A replica that is behind would make the consumer read again at once.
+    let known_end = context.remote_streams.ends.lock().get(&stream).map_or(0, |end| *end.borrow());
+    let decode = |input: &[u8]| FetchedChunks::decode(input).filter(|read| read.end > offset || known_end <= offset);
+    loop {
+        let permit = context.remote_streams.read_permits.acquire().await;
+        if let Some(read) = ask_replicas(context, shard, request.clone(), decode).await {
+            return (read, permit);
+        }
+        drop(permit);
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Waits until a stream has a message with this offset.
+pub async fn await_stream_offset(context: &Arc<ShardContext>, shard: ShardId, stream: QueueId, offset: u64) {
+    let start_polling = || {
+        let end = watch::Sender::new(offset);
+        tokio::spawn(poll_stream_end(Arc::clone(context), shard, stream, offset, end.clone()));
+        end
+    };
+    let mut end = context.remote_streams.ends.lock().entry(stream).or_insert_with(start_polling).subscribe();
+    let _ = end.wait_for(|end| *end > offset).await;
+}
+
+/// Runs for as long as consumers wait for the stream.
+async fn poll_stream_end(
+    context: Arc<ShardContext>,
+    shard: ShardId,
+    stream: QueueId,
+    mut offset: u64,
+    end: watch::Sender<u64>,
+) {
+    loop {
+        let request = Request::Wait { stream, offset };
+        let reported = ask_replicas(&context, shard, request, |mut input| varint::take(&mut input)).await;
+        reported.into_iter().for_each(|reported| _ = end.send_replace(reported));
+        if reported.is_none() {
             sleep(RETRY_INTERVAL).await;
         }
-    }
-
-    /// Reads about 256 KiB of a stream. It tries until a replica responds. The permit limits the memory of a node's reads.
-    pub async fn fetch_stream_chunks(
-        &self,
-        shard: ShardId,
-        stream: QueueId,
-        offset: u64,
-        filter: Option<FilterSpec>,
-    ) -> (FetchedChunks, impl Send + use<'_>) {
-        let request = Request::Read { stream, offset, filter };
-        // A replica that is behind would make the consumer read again at once.
-        let known_end = self.remote_streams.ends.lock().get(&stream).map_or(0, |end| *end.borrow());
-        let decode =
-            |input: &[u8]| FetchedChunks::decode(input).filter(|read| read.end > offset || known_end <= offset);
-        loop {
-            let permit = self.remote_streams.read_permits.acquire().await;
-            if let Some(read) = self.ask_replicas(shard, request.clone(), decode).await {
-                return (read, permit);
-            }
-            drop(permit);
-            sleep(RETRY_INTERVAL).await;
-        }
-    }
-
-    /// Waits until a stream has a message with this offset.
-    pub async fn await_stream_offset(self: &Arc<Self>, shard: ShardId, stream: QueueId, offset: u64) {
-        let start_polling = || {
-            let end = watch::Sender::new(offset);
-            tokio::spawn(Arc::clone(self).poll_stream_end(shard, stream, offset, end.clone()));
-            end
-        };
-        let mut end = self.remote_streams.ends.lock().entry(stream).or_insert_with(start_polling).subscribe();
-        let _ = end.wait_for(|end| *end > offset).await;
-    }
-
-    /// Runs for as long as consumers wait for the stream.
-    async fn poll_stream_end(
-        self: Arc<Self>,
-        shard: ShardId,
-        stream: QueueId,
-        mut offset: u64,
-        end: watch::Sender<u64>,
-    ) {
-        loop {
-            let request = Request::Wait { stream, offset };
-            let reported = self.ask_replicas(shard, request, |mut input| varint::take(&mut input)).await;
-            reported.into_iter().for_each(|reported| _ = end.send_replace(reported));
-            if reported.is_none() {
-                sleep(RETRY_INTERVAL).await;
-            }
-            offset = reported.unwrap_or(offset);
-            let mut ends = self.remote_streams.ends.lock();
-            if end.receiver_count() == 0 {
-                ends.remove(&stream);
-                return;
-            }
+        offset = reported.unwrap_or(offset);
+        let mut ends = context.remote_streams.ends.lock();
+        if end.receiver_count() == 0 {
+            ends.remove(&stream);
+            return;
         }
     }
 }
