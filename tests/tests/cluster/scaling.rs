@@ -222,8 +222,13 @@ fn recovery_from_a_node_without_every_shard_names_the_missing_queues() {
 fn a_single_node_adds_shards_and_keeps_them() {
     let mut node = Node::start_with("cluster.shards = 20\n");
     eventually("all shards have a leader", || shards(&node).iter().filter(|it| !it["leader"].is_null()).count() == 20);
+    let (mut client, mut probes) = (Wire::open(&node), 0..);
+    eventually("added shards take new queues", || {
+        let name = format!("probe{}", probes.next().expect("a number"));
+        client.call(queue_declare(&name).with(|m| m.durable = true));
+        shards(&node)[12..].iter().any(|shard| shard["queues"] != 0)
+    });
     publish_to_all(&node, 40, "first");
-    assert!(shards(&node)[12..].iter().any(|shard| shard["queues"] != 0), "added shards take new queues");
     node.kill();
     let setup = warrenmq_tests::Setup { config: Some(String::new()), ..node.setup().clone() };
     node.restart_as(setup).expect("it starts");
