@@ -421,7 +421,9 @@ pub(super) fn flatten(key: &[String], value: &Term, lines: &mut Vec<(Vec<String>
             (Some((_, "local_path", value)), _) => {
                 flatten(&[key, &["local".to_owned(), "path".to_owned()]].concat(), value, lines)
             }
-            (Some((_, name @ "consul_svc_meta", value)), _) => flatten_named(&under(name), value, lines),
+            (Some((_, name @ ("consul_svc_meta" | "aws_ec2_tags" | "aws_hostname_path"), value)), _) => {
+                flatten_named(&under(name), value, lines);
+            }
             // `{connection, info}` among the old levels.
             (Some((_, name, value @ Term::Atom(_))), _) if key == ["log"] => {
                 flatten(&[under(name), vec!["level".to_owned()]].concat(), value, lines);

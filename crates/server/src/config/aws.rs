@@ -45,7 +45,7 @@ impl AwsDraft {
                 }
                 self.states.insert((*name).to_owned(), text);
             }
-            ["hostname_path"] => self.hostname_path = Some(text),
+            ["hostname_path" | "aws_hostname_path"] => self.hostname_path = Some(text),
             ["hostname_path", number] => {
                 self.hostname_paths.insert(number.parse().map_err(|_| "expected a number after the key")?, text);
             }
@@ -72,17 +72,26 @@ impl AwsDraft {
         if let Some(tags) = variable("AWS_EC2_TAGS").filter(|_| self.tags.is_empty()) {
             let pair = |tag: &str| tag.split_once('=').map(|(name, value)| (name.trim().into(), value.trim().into()));
             let pairs: Option<_> = tags.split(',').map(pair).collect();
-            self.tags = pairs.ok_or("AWS_EC2_TAGS: expected NAME=VALUE pairs, separated by commas")?;
+            let is_json = tags.trim_start().starts_with('{');
+            let parsed: Option<BTreeMap<String, String>> =
+                if is_json { serde_json::from_str(&tags).ok() } else { pairs };
+            self.tags =
+                parsed.ok_or("AWS_EC2_TAGS: expected a JSON object of strings, or NAME=VALUE pairs with commas")?;
         }
         let uses_private_ip = flag(self.uses_private_ip, "AWS_USE_PRIVATE_IP");
         if self.hostname_paths.is_empty() {
-            self.hostname_paths.insert(1, self.hostname_path.unwrap_or_else(|| DEFAULT_HOSTNAME_PATH.to_owned()));
+            let path = self.hostname_path.or_else(|| variable("AWS_HOSTNAME_PATH"));
+            self.hostname_paths.insert(1, path.unwrap_or_else(|| DEFAULT_HOSTNAME_PATH.to_owned()));
         }
         let steps = |path: &String| match path.as_str() {
             DEFAULT_HOSTNAME_PATH if uses_private_ip => vec!["privateIpAddress".to_owned()],
             path => path.split(',').map(|step| step.trim().to_owned()).collect(),
         };
-        let states: Vec<String> = self.states.into_values().collect();
+        let mut states: Vec<String> = self.states.into_values().collect();
+        if let Some(listed) = variable("AWS_EC2_INSTANCE_STATES").filter(|_| states.is_empty()) {
+            let valid = listed.split(',').map(str::trim).filter(|state| INSTANCE_STATES.contains(state));
+            states = valid.map(str::to_owned).collect();
+        }
         let endpoint = |name| variable(name).or_else(|| variable("AWS_ENDPOINT_URL"));
         let regions = ["AWS_EC2_REGION", "AWS_DEFAULT_REGION", "AWS_REGION"];
         Ok(AwsSettings {

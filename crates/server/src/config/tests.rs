@@ -11,6 +11,7 @@ use broker::topology::QueueKind;
 
 use super::*;
 
+mod aws_discovery;
 mod both_formats;
 mod brought;
 mod image;

@@ -1,0 +1,27 @@
+//! The settings of the AWS peer discovery backend.
+
+use super::*;
+
+const BACKEND: &str = "cluster_formation.peer_discovery_backend = aws\n";
+
+#[test]
+fn variables_and_terms_select_the_same_peers_as_keys() {
+    let expected = config(&format!(
+        "{BACKEND}cluster_formation.aws.instance_tags.role = a=b\ncluster_formation.aws.hostname_path = set,2\n\
+         cluster_formation.aws.ec2_instance_states.1 = running\ncluster_formation.aws.ec2_instance_states.2 = stopped\n"
+    ));
+    let files = directory(BACKEND, &[]);
+    let environment = Environment::of(&[
+        ("AWS_EC2_TAGS", r#"{"role": "a=b"}"#),
+        ("AWS_HOSTNAME_PATH", "set,2"),
+        ("AWS_EC2_INSTANCE_STATES", "running, stopped"),
+    ]);
+    let of_variables = load(&args_for(&files), &environment).expect("valid");
+    assert!(of_variables.config.cluster.discovery == expected.cluster.discovery);
+
+    let terms = r#"[{rabbit, [{cluster_formation, [{peer_discovery_aws, [{aws_ec2_tags, [{"role", "a=b"}]},
+        {aws_hostname_path, ["set", 2]}, {aws_ec2_instance_states, ["running", "stopped"]}]}]}]}]."#;
+    fs::write(files.path().join("advanced.config"), terms).expect("written");
+    let of_terms = load(&args_for(&files), &Environment::default()).expect("valid");
+    assert!(of_terms.config.cluster.discovery == expected.cluster.discovery, "{:?}", texts(&of_terms));
+}
