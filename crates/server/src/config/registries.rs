@@ -54,6 +54,8 @@ impl Kind {
 pub(super) struct Registries {
     hostname: Option<String>,
     aws: AwsDraft,
+    /// The first key under `aws` that is unknown or has an invalid value.
+    invalid_aws_key: Option<String>,
     consul: ConsulSettings,
     consul_address: Address,
     consul_tags: BTreeMap<String, String>,
@@ -86,11 +88,18 @@ impl Registries {
                 self.hostname = Some(value.to_owned());
                 Ok(Some(None))
             }
-            // Earlier releases ignored these keys, so an invalid value is only a warning.
-            ["aws" | "peer_discovery_aws", rest @ ..] => Ok(match self.aws.set(rest, value) {
-                Ok(is_known) => is_known.then_some(None),
-                Err(reason) => Some(Some(format!("cluster_formation.{} has no effect: {reason}", key.join(".")))),
-            }),
+            // Earlier releases ignored these keys, so an invalid one is only a warning unless the backend is selected.
+            ["aws" | "peer_discovery_aws", rest @ ..] => {
+                let applied = self.aws.set(rest, value);
+                let is_optional = matches!(rest, ["ec2_instance_states" | "prefer_imdsv2", ..]);
+                if key[0] == "aws" && !is_optional && applied != Ok(true) && self.invalid_aws_key.is_none() {
+                    self.invalid_aws_key = Some(key.join("."));
+                }
+                Ok(match applied {
+                    Ok(is_known) => is_known.then_some(None),
+                    Err(reason) => Some(Some(format!("cluster_formation.{} has no effect: {reason}", key.join(".")))),
+                })
+            }
             ["consul", rest @ ..] => self.set_consul(rest, value),
             ["etcd", rest @ ..] => self.set_etcd(rest, value),
             ["peer_discovery_consul", name, rest @ ..] => {
@@ -191,7 +200,16 @@ impl Registries {
     /// A key without which it cannot be.
     pub(super) fn finish(self, kind: Kind, environment: &Environment) -> Result<Settings, String> {
         Ok(match kind {
-            Kind::Aws => Settings::Aws(self.aws.finish(environment)?),
+            Kind::Aws => {
+                // Without the intended line, the node would join another cluster or create a separate one.
+                if let Some(key) = self.invalid_aws_key {
+                    return Err(format!(
+                        "cluster_formation.{key} is unknown or has an invalid value. Correct or remove it, and write a \
+                         dot in a tag name as \\."
+                    ));
+                }
+                Settings::Aws(self.aws.finish(environment)?)
+            }
             Kind::Dns => Settings::Dns(DnsSettings {
                 hostname: self.hostname.ok_or(
                     "DNS peer discovery requires cluster_formation.dns.hostname, a name that resolves to the \

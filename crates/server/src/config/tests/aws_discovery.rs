@@ -25,3 +25,12 @@ fn variables_and_terms_select_the_same_peers_as_keys() {
     let of_terms = load(&args_for(&files), &Environment::default()).expect("valid");
     assert!(of_terms.config.cluster.discovery == expected.cluster.discovery, "{:?}", texts(&of_terms));
 }
+
+#[test]
+fn an_invalid_key_prevents_startup_only_if_the_backend_is_selected() {
+    for line in ["instance_tags.example.com/env = test", "use_autoscaling_group = 1", "use_auto_scaling_group = true"] {
+        let line = format!("cluster_formation.aws.{line}\n");
+        assert!(refused(&format!("{line}{BACKEND}")).contains("is unknown or has an invalid value"), "{line}");
+        assert_eq!(loaded(&line).warnings.len(), 1, "{line}");
+    }
+}
