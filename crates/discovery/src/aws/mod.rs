@@ -61,6 +61,12 @@ struct Instance {
 
 impl Aws {
     pub(crate) fn new(settings: AwsSettings, own: Own) -> Result<Self, Error> {
+        if settings.tags.is_empty() && !settings.uses_autoscaling_group {
+            tracing::warn!(
+                "peer discovery: cannot discover any nodes because AWS tags are not configured; set \
+                 cluster_formation.aws.instance_tags or cluster_formation.aws.use_autoscaling_group"
+            );
+        }
         Ok(Self { client: api::client(&settings)?, settings, own })
     }
 
@@ -68,7 +74,9 @@ impl Aws {
     pub(crate) async fn nodes(&self) -> Result<Vec<Peer>, Error> {
         let settings = &self.settings;
         if settings.tags.is_empty() && !settings.uses_autoscaling_group {
-            return Ok(vec![self.peer(self.own_host(), true)]);
+            // EC2 was not queried, so the entry has no node name. Node cleanup then removes no member.
+            let address = self.own.address.clone();
+            return Ok(vec![Peer { name: address.clone(), address, is_self: true, is_member: false }]);
         }
         let api = Api::new(&self.client, settings).await?;
         let mut filters = vec![("instance-state-name".to_owned(), settings.states.clone())];
@@ -168,6 +176,21 @@ fn host_at<'a>(instance: &'a Element, path: &[String]) -> Option<&'a str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Node cleanup runs only if the backend lists the node by its name. The backend sends no request here.
+    #[tokio::test]
+    async fn without_tags_or_a_group_the_node_is_not_listed_by_name() {
+        let unused = Some("http://127.0.0.1:1".to_owned());
+        let settings = AwsSettings {
+            ec2_endpoint: unused.clone(),
+            autoscaling_endpoint: unused.clone(),
+            metadata_endpoint: unused,
+            ..AwsSettings::default()
+        };
+        let own = Own { name: "rabbit@one".to_owned(), address: "one:25672".to_owned() };
+        let peers = Aws::new(settings, own).unwrap().nodes().await.unwrap();
+        assert!(matches!(peers.as_slice(), [peer] if peer.is_self && peer.name != "rabbit@one"), "{peers:?}");
+    }
 
     #[test]
     fn a_host_name_path_selects_interfaces_by_device_index() {
