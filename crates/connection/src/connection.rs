@@ -16,6 +16,9 @@ use crate::spooled_output::{OffloadSchedule, SpooledOutput, UNREADABLE_OUTPUT};
 const MAX_OUTBOX_BYTES: usize = 8 * 1024 * 1024;
 /// The most that is added to that limit for a client that finishes a batch of publishes before it reads their returns.
 const MAX_EXTRA_OUTBOX_BYTES: u64 = 256 << 20;
+/// The time between an expired send timeout and the close. After a pause of the process, timers fire before the runtime reports that
+/// the socket is writable.
+const SEND_GRACE_PERIOD: Duration = Duration::from_millis(100);
 
 pub(crate) struct Connection<P> {
     pub(crate) session: Session,
@@ -25,6 +28,8 @@ pub(crate) struct Connection<P> {
     last_write: Instant,
     /// When the send timeout expires. It is set while the socket accepts no output.
     send_deadline: Option<Instant>,
+    /// The send timeout has expired, and `send_deadline` is the end of the [`SEND_GRACE_PERIOD`].
+    is_send_overdue: bool,
     /// The client has been silent for a while. It is read despite a full outbox, to find out whether it is alive.
     is_probing: bool,
     /// The client has timed out, so its remaining output is dropped.
@@ -49,6 +54,7 @@ impl<P: Protocol> Connection<P> {
             last_read,
             last_write,
             send_deadline: None,
+            is_send_overdue: false,
             is_probing: false,
             is_timed_out: false,
             write_failed_at: None,
@@ -238,7 +244,7 @@ impl<P: Protocol> Connection<P> {
     /// The socket has taken this many bytes of the outbox.
     pub(crate) fn written(&mut self, bytes: usize) {
         self.wire.outbox.advance(bytes);
-        (self.last_write, self.send_deadline) = (self.session.now(), None);
+        (self.last_write, self.send_deadline, self.is_send_overdue) = (self.session.now(), None, false);
         self.session.written(bytes, self.wire.outbox.len());
         self.take_outputs();
         self.wire.outbox.shrink();
@@ -356,6 +362,9 @@ impl<P: Protocol> Connection<P> {
         match self.wire.phase {
             Phase::Handshake if now >= self.session.created_at() + self.wire.handshake_timeout => {
                 self.time_out(Timeout::Handshake);
+            }
+            Phase::Running if !self.is_send_overdue && self.send_deadline.is_some_and(|at| at <= now) => {
+                (self.send_deadline, self.is_send_overdue) = (Some(now + SEND_GRACE_PERIOD), true);
             }
             Phase::Running if self.send_deadline.is_some_and(|at| at <= now) => {
                 tracing::warn!(connection = %self.session.log_name(), "send timeout: the client does not read; closing the connection");

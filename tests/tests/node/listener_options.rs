@@ -96,6 +96,24 @@ fn send_timeout_closes_a_consumer_that_does_not_read() {
     eventually("the deliveries are requeued", || other.call(queue_declare("q")).message_count == 80);
 }
 
+#[test]
+fn a_pause_of_the_node_causes_no_send_timeout() {
+    let node = Node::start_with("tcp_listen_options.send_timeout = 3000\ntcp_listen_options.sndbuf = 131072\n");
+    let mut client = Wire::open(&node);
+    client.call(queue_declare("q"));
+    let mut buffer = vec![b'x'; 2_000_000];
+    client.publish("", "q", &buffer).send(consume("q", "tag"));
+    let mut socket = client.socket();
+    let (start, rest) = buffer.split_at_mut(1000);
+    socket.read_exact(start).expect("the delivery starts");
+    // The client drains the socket. Its last read outlasts the send timeout.
+    let mut drained = Vec::new();
+    socket.set_read_timeout(Some(Duration::from_millis(3500))).expect("a timeout");
+    node.freeze_while(|| socket.read_to_end(&mut drained).expect_err("the connection is open"));
+    socket.set_read_timeout(Some(Duration::from_secs(30))).expect("a timeout");
+    socket.read_exact(&mut rest[drained.len()..]).expect("the delivery continues");
+}
+
 /// A node of a cluster of two. `peers` has the addresses at which it expects both nodes.
 fn member(directory: &Path, name: &str, listen: SocketAddr, peers: [SocketAddr; 2], alternate_port: u16) -> Starting {
     let terms = format!("[{{kernel, [{{inet_dist_listen_min, {alternate_port}}}]}}].\n");
