@@ -137,6 +137,7 @@ fn a_new_node_refuses_a_default_data_directory_outside_the_configured_volume() {
         assert_eq!(check(config, variable), (false, true), "{config}{variable:?}");
     }
     assert_eq!(check("raft.data_dir = quorum\n", none), (true, false), "the same volume");
+    assert_eq!(check("[{mnesia, [{dir, \"\"}]}].\n", none), (true, false), "an empty path names no volume");
     assert_eq!(check("raft.data_dir = /dev/quorum\ndata_dir = chosen\n", none), (true, false));
 
     drop(Node::start_as(Setup::on(&base.path().join("warrenmq"))));

@@ -62,7 +62,8 @@ impl Location {
 pub(super) fn unused_volume(locations: &[Location], data_dir: &Path) -> Option<ConfigError> {
     let mount = |path: &Path| std::path::absolute(path).ok()?.ancestors().find_map(platform::mount_id);
     let is_on_other_volume = |it: &&Location| ![data_dir, Path::new("/")].map(mount).contains(&mount(&it.directory));
-    let Location { place, setting, directory } = locations.iter().find(is_on_other_volume)?;
+    let is_set = |it: &&Location| !it.directory.as_os_str().is_empty();
+    let Location { place, setting, directory } = locations.iter().filter(is_set).find(is_on_other_volume)?;
     let text = format!(
         "{setting} names {}, but all messages are stored in {}, which is on another volume. Set data_dir to a directory \
          on the persistent volume. If the node has data, stop it and move the data there first",
