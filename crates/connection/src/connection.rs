@@ -16,16 +16,27 @@ use crate::spooled_output::{OffloadSchedule, SpooledOutput, UNREADABLE_OUTPUT};
 const MAX_OUTBOX_BYTES: usize = 8 * 1024 * 1024;
 /// The most that is added to that limit for a client that finishes a batch of publishes before it reads their returns.
 const MAX_EXTRA_OUTBOX_BYTES: u64 = 256 << 20;
+/// The time between an expired send timeout and the close. After a pause of the process, timers fire before the runtime reports that
+/// the socket is writable.
+const SEND_GRACE_PERIOD: Duration = Duration::from_millis(100);
+
+/// The state of the send timeout. It runs while the socket accepts no output.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SendTimeout {
+    Stopped,
+    Running,
+    /// The timeout has expired, and the [`SEND_GRACE_PERIOD`] is running.
+    GracePeriod,
+}
 
 pub(crate) struct Connection<P> {
     pub(crate) session: Session,
     pub(crate) wire: Wire,
     protocol: P,
     last_read: Instant,
-    /// When the socket last accepted output, or began to refuse it.
+    /// When the socket last accepted output, or `send_timeout` last changed.
     last_write: Instant,
-    /// The socket accepts no output, and the send timeout is running.
-    is_write_blocked: bool,
+    send_timeout: SendTimeout,
     /// The client has been silent for a while. It is read despite a full outbox, to find out whether it is alive.
     is_probing: bool,
     /// The client has timed out, so its remaining output is dropped.
@@ -49,7 +60,7 @@ impl<P: Protocol> Connection<P> {
             protocol,
             last_read,
             last_write,
-            is_write_blocked: false,
+            send_timeout: SendTimeout::Stopped,
             is_probing: false,
             is_timed_out: false,
             write_failed_at: None,
@@ -239,7 +250,7 @@ impl<P: Protocol> Connection<P> {
     /// The socket has taken this many bytes of the outbox.
     pub(crate) fn written(&mut self, bytes: usize) {
         self.wire.outbox.advance(bytes);
-        (self.last_write, self.is_write_blocked) = (self.session.now(), false);
+        (self.last_write, self.send_timeout) = (self.session.now(), SendTimeout::Stopped);
         self.session.written(bytes, self.wire.outbox.len());
         self.take_outputs();
         self.wire.outbox.shrink();
@@ -252,13 +263,17 @@ impl<P: Protocol> Connection<P> {
 
     /// The socket accepts no more output for now. This starts the send timeout.
     pub(crate) fn write_blocked(&mut self) {
-        if self.wire.send_timeout.is_some() && !self.is_write_blocked {
-            (self.last_write, self.is_write_blocked) = (self.session.now(), true);
+        if self.wire.send_timeout.is_some() && self.send_timeout == SendTimeout::Stopped {
+            (self.last_write, self.send_timeout) = (self.session.now(), SendTimeout::Running);
         }
     }
 
     fn send_deadline(&self) -> Option<Instant> {
-        self.wire.send_timeout.filter(|_| self.is_write_blocked).map(|timeout| self.last_write + timeout)
+        match self.send_timeout {
+            SendTimeout::Stopped => None,
+            SendTimeout::Running => self.wire.send_timeout.map(|timeout| self.last_write + timeout),
+            SendTimeout::GracePeriod => Some(self.last_write + SEND_GRACE_PERIOD),
+        }
     }
 
     /// When the output moves to disk, unless the client reads before.
@@ -358,11 +373,15 @@ impl<P: Protocol> Connection<P> {
         self.offload_if_due();
         self.session.tick();
         self.take_outputs();
+        let is_send_overdue = self.send_deadline().is_some_and(|at| at <= now);
         match self.wire.phase {
             Phase::Handshake if now >= self.session.created_at() + self.wire.handshake_timeout => {
                 self.time_out(Timeout::Handshake);
             }
-            Phase::Running if self.send_deadline().is_some_and(|at| at <= now) => {
+            Phase::Running if self.send_timeout == SendTimeout::Running && is_send_overdue => {
+                (self.last_write, self.send_timeout) = (now, SendTimeout::GracePeriod);
+            }
+            Phase::Running if is_send_overdue => {
                 tracing::warn!(connection = %self.session.log_name(), "send timeout: the client does not read; closing the connection");
                 self.hang_up();
                 self.is_timed_out = true;
