@@ -127,7 +127,8 @@ fn a_removed_binding_does_not_divert_live_messages_to_a_queue_that_drops_them() 
         declare(&node, queue, FieldTable::default());
         client.call(queue_bind(queue, exchange, queue));
     }
-    declare(&node, "retired", table([("x-max-length", AMQPValue::LongInt(1))]));
+    let without_route = ("x-dead-letter-exchange", text("amq.direct"));
+    declare(&node, "retired", table([("x-max-length", AMQPValue::LongInt(1)), without_route]));
     client.call(queue_bind("retired", "in", "retired"));
     let path = back_up(&node);
     for queue in ["retired", "plain"] {

@@ -100,10 +100,9 @@ impl RouteChange {
 
     /// Describes what the binding can do to live messages if its destination has no consumers. `queue` is `None` for an exchange.
     pub(super) fn harm(self, queue: Option<&QueueLimits>) -> Option<&'static str> {
-        let drops = |limits: &QueueLimits| {
-            let removes = limits.message_ttl_ms.is_some() || has_drop_head_limit(limits);
-            limits.expires_ms.is_some() || (removes && !limits.dead_letters)
-        };
+        // A dead letter exchange is no protection, because it can be missing or have no route.
+        let drops =
+            |limits: &QueueLimits| limits.message_ttl_ms.or(limits.expires_ms).is_some() || has_drop_head_limit(limits);
         let rejects = |limits: &QueueLimits| has_length_limit(limits) && limits.overflow != Overflow::DropHead;
         if self.diverts && queue.is_none_or(drops) {
             Some("would divert live messages to a destination that can drop them")
