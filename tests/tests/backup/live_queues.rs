@@ -6,7 +6,9 @@ use amq_protocol::protocol::BasicProperties;
 use amq_protocol::types::{AMQPValue, FieldTable};
 use serde_json::{Value, json};
 use warrenmq_tests::cluster::Cluster;
-use warrenmq_tests::methods::{consume, exchange_declare, queue_bind, queue_delete, queue_purge, table, text};
+use warrenmq_tests::methods::{
+    consume, exchange_bind, exchange_declare, exchange_unbind, queue_bind, queue_delete, queue_purge, table, text,
+};
 use warrenmq_tests::{Node, Wire, With as _, eventually};
 
 use crate::failures::{interrupt_restore, recover, through_proxy};
@@ -159,6 +161,28 @@ fn a_removed_full_queue_does_not_reject_the_publishes_of_a_live_one() {
     let notes = succeeds(restore(&node, &path, &["--if-exists", "skip"]));
     publish_all(&node, "amq.fanout", "", (3..6).map(|it| (BasicProperties::default(), body(it, 1000))));
     assert!(notes.contains("reject live publishes"), "{notes}");
+}
+
+#[test]
+fn a_full_queue_behind_an_exchange_does_not_reject_live_publishes() {
+    let node = start(FieldTable::default());
+    declare(&node, "full", table([("x-max-length", AMQPValue::LongInt(1)), ("x-overflow", text("reject-publish"))]));
+    fill(&node, "full", 0..1, 0);
+    let mut client = Wire::open(&node);
+    client.call(queue_bind("q", "amq.fanout", ""));
+    client.call(queue_bind("full", "amq.direct", ""));
+    client.call(exchange_bind("amq.direct", "amq.fanout", ""));
+    let path = back_up(&node);
+    let assert_omitted = || {
+        let notes = succeeds(restore(&node, &path, &["--if-exists", "skip"]));
+        assert!(notes.contains("reject live publishes"), "{notes}");
+        publish_all(&node, "amq.fanout", "", [(BasicProperties::default(), Vec::new())]);
+    };
+    client.call(exchange_unbind("amq.direct", "amq.fanout", ""));
+    assert_omitted();
+    client.call(exchange_bind("amq.direct", "amq.fanout", ""));
+    client.call(queue_delete("full"));
+    assert_omitted();
 }
 
 #[test]

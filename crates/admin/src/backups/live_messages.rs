@@ -17,7 +17,7 @@ use topology::{DestinationKind, QueueRecord, QueueSettings, Topology};
 use super::forecast::{
     Forecast, Hop, POLICY_SECTIONS, RestoredPolicy, Routes, removes_more, skips_unsupported_policies,
 };
-use super::live_queues::{LiveQueues, RouteChange};
+use super::live_queues::{LiveQueues, RouteChange, has_length_limit};
 use super::plan::total;
 use super::policy_order::{Candidate, Targets};
 use crate::Admin;
@@ -185,11 +185,24 @@ impl Decisions<'_> {
     }
 
     /// Reports the removed bindings that can harm live messages, and returns them in JSON.
-    fn omit_harmful_bindings(&mut self, scope: &Scope<'_>, settings: &BTreeMap<&str, QueueSettings>) -> Vec<String> {
+    fn omit_harmful_bindings(
+        &mut self,
+        scope: &Scope<'_>,
+        settings: &BTreeMap<&str, QueueSettings>,
+        routes: &Routes,
+    ) -> Vec<String> {
         let mut omitted = Vec::new();
         for (binding, change) in &scope.removed_bindings {
-            let queue = binding["destination"].as_str().filter(|_| binding["destination_type"] == "queue");
-            if let Some(harm) = change.harm(queue.and_then(|name| settings.get(name)).map(|it| &it.limits)) {
+            let destination = binding["destination"].as_str().unwrap_or_default();
+            let harm_through = |queue: &str| change.harm(settings.get(queue).map(|it| &it.limits));
+            let harm = if binding["destination_type"] == "queue" {
+                harm_through(destination)
+            } else {
+                change
+                    .harm(None)
+                    .or_else(|| limited_queues_behind(destination, settings, routes).into_iter().find_map(harm_through))
+            };
+            if let Some(harm) = harm {
                 self.report_omission(format!("a binding that {harm} (the binding is {binding})"));
                 omitted.push(binding.to_string());
             }
@@ -220,6 +233,22 @@ fn drops_head(limits: &QueueLimits, size: (u64, u64)) -> bool {
 /// The messages and bytes of a queue after these are added.
 fn size_with(current: &Figures, (messages, bytes): (u64, u64)) -> (u64, u64) {
     (messages.saturating_add(total(&current.counts)), bytes.saturating_add(current.ready_bytes + current.unacked_bytes))
+}
+
+/// The queues with a length limit that the messages of an exchange can reach.
+fn limited_queues_behind<'a>(
+    exchange: &str,
+    settings: &BTreeMap<&'a str, QueueSettings>,
+    routes: &Routes,
+) -> Vec<&'a str> {
+    let (source, mut queues) = (Hop::Exchange(exchange.into()), Vec::new());
+    for (&name, _) in settings.iter().filter(|(_, it)| has_length_limit(&it.limits)) {
+        let target = Hop::Queue(name.into());
+        if routes.upstream_of(&target).contains(&source) {
+            queues.push(name);
+        }
+    }
+    queues
 }
 
 fn scopes<'a>(
@@ -345,7 +374,7 @@ impl Admin {
             decisions.warn_of_stream_retention(&scope, &settings);
             decisions.warn_of_queue_ttl(&scope, &settings);
             decisions.warn_of_limited_queues(name, &scope, &settings, live);
-            omitted_bindings.extend(decisions.omit_harmful_bindings(&scope, &settings));
+            omitted_bindings.extend(decisions.omit_harmful_bindings(&scope, &settings, &routes));
         }
         for section in POLICY_SECTIONS {
             let Some(Value::Array(items)) = document.get_mut(section) else { continue };

@@ -49,7 +49,7 @@ fn text<'a>(item: &'a Value, field: &str) -> &'a str {
     item[field].as_str().unwrap_or_default()
 }
 
-fn has_length_limit(limits: &QueueLimits) -> bool {
+pub(super) fn has_length_limit(limits: &QueueLimits) -> bool {
     limits.max_length.or(limits.max_length_bytes).is_some()
 }
 
@@ -62,7 +62,7 @@ fn has_drop_head_limit(limits: &QueueLimits) -> bool {
 pub(super) struct RouteChange {
     /// It takes messages from the alternate exchange or from the other bindings.
     diverts: bool,
-    /// It can match the same messages as an existing binding.
+    /// It can match the same messages as an existing binding of its exchange, or of an exchange that routes to that one.
     overlaps: bool,
 }
 
@@ -93,12 +93,14 @@ impl RouteChange {
                 _ => current.bindings_from(&exchange.name).next().is_some(),
             };
             let selects_one = matches!(exchange.routes_as, ConsistentHash | ModulusHash | Random | LocalRandom);
-            Some((binding, Self { diverts: exchange.alternate.is_some() || (selects_one && overlaps), overlaps }))
+            let diverts = exchange.alternate.is_some() || (selects_one && overlaps);
+            let is_destination = current.bindings_to(DestinationKind::Exchange, &exchange.name).next().is_some();
+            Some((binding, Self { diverts, overlaps: overlaps || is_destination }))
         };
         bindings.filter_map(change).collect()
     }
 
-    /// Describes what the binding can do to live messages if its destination has no consumers. `queue` is `None` for an exchange.
+    /// Describes what the binding can do to live messages if it leads to a queue without consumers. `queue` is `None` for an exchange.
     pub(super) fn harm(self, queue: Option<&QueueLimits>) -> Option<&'static str> {
         // A dead letter exchange is no protection, because it can be missing or have no route.
         let drops =
