@@ -7,7 +7,8 @@ use amq_protocol::types::{AMQPValue, FieldTable};
 use serde_json::{Value, json};
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::methods::{
-    consume, exchange_bind, exchange_declare, exchange_unbind, queue_bind, queue_delete, queue_purge, table, text,
+    consume, exchange_bind, exchange_declare, exchange_unbind, queue_bind, queue_delete, queue_purge, queue_unbind,
+    table, text,
 };
 use warrenmq_tests::{Node, Wire, With as _, eventually};
 
@@ -183,6 +184,19 @@ fn a_full_queue_behind_an_exchange_does_not_reject_live_publishes() {
     client.call(exchange_bind("amq.direct", "amq.fanout", ""));
     client.call(queue_delete("full"));
     assert_omitted();
+}
+
+#[test]
+fn a_removed_binding_does_not_push_messages_out_of_a_live_queue() {
+    let node = start(table([("x-max-length", AMQPValue::LongInt(3))]));
+    let mut client = Wire::open(&node);
+    client.call(queue_bind("q", "amq.fanout", ""));
+    let path = back_up(&node);
+    client.call(queue_unbind("q", "amq.fanout", ""));
+    let notes = succeeds(restore(&node, &path, &["--if-exists", "skip"]));
+    publish_all(&node, "amq.fanout", "", [(BasicProperties::default(), Vec::new())]);
+    assert_holds(&node, "q", 0..3, 1000);
+    assert!(notes.contains("could push live messages out"), "{notes}");
 }
 
 #[test]

@@ -190,16 +190,20 @@ impl Decisions<'_> {
         scope: &Scope<'_>,
         settings: &BTreeMap<&str, QueueSettings>,
         routes: &Routes,
+        live: &LiveQueues,
     ) -> Vec<String> {
         let mut omitted = Vec::new();
         for (binding, change) in &scope.removed_bindings {
             let destination = binding["destination"].as_str().unwrap_or_default();
-            let harm_through = |queue: &str| change.harm(settings.get(queue).map(|it| &it.limits));
+            let harm_through = |queue: &str| {
+                let is_live = scope.kept.get(queue).is_some_and(|it| live.contains(it.id));
+                change.harm(settings.get(queue).map(|it| &it.limits), is_live)
+            };
             let harm = if binding["destination_type"] == "queue" {
                 harm_through(destination)
             } else {
                 change
-                    .harm(None)
+                    .harm(None, false)
                     .or_else(|| limited_queues_behind(destination, settings, routes).into_iter().find_map(harm_through))
             };
             if let Some(harm) = harm {
@@ -374,7 +378,7 @@ impl Admin {
             decisions.warn_of_stream_retention(&scope, &settings);
             decisions.warn_of_queue_ttl(&scope, &settings);
             decisions.warn_of_limited_queues(name, &scope, &settings, live);
-            omitted_bindings.extend(decisions.omit_harmful_bindings(&scope, &settings, &routes));
+            omitted_bindings.extend(decisions.omit_harmful_bindings(&scope, &settings, &routes, live));
         }
         for section in POLICY_SECTIONS {
             let Some(Value::Array(items)) = document.get_mut(section) else { continue };

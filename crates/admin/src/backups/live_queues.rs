@@ -101,13 +101,16 @@ impl RouteChange {
     }
 
     /// Describes what the binding can do to live messages if it leads to a queue without consumers. `queue` is `None` for an exchange.
-    pub(super) fn harm(self, queue: Option<&QueueLimits>) -> Option<&'static str> {
+    /// `is_live` means that the queue is live and is not replaced.
+    pub(super) fn harm(self, queue: Option<&QueueLimits>, is_live: bool) -> Option<&'static str> {
         // A dead letter exchange is no protection, because it can be missing or have no route.
         let drops =
             |limits: &QueueLimits| limits.message_ttl_ms.or(limits.expires_ms).is_some() || has_drop_head_limit(limits);
         let rejects = |limits: &QueueLimits| has_length_limit(limits) && limits.overflow != Overflow::DropHead;
         if self.diverts && queue.is_none_or(drops) {
             Some("would divert live messages to a destination that can drop them")
+        } else if is_live && queue.is_some_and(has_drop_head_limit) {
+            Some("could push live messages out of a queue at its length limit")
         } else {
             ((self.diverts || self.overlaps) && queue.is_some_and(rejects))
                 .then_some("could make a full queue reject live publishes")
