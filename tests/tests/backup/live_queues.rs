@@ -200,6 +200,18 @@ fn a_removed_binding_does_not_push_messages_out_of_a_live_queue() {
 }
 
 #[test]
+fn a_removed_shovel_of_a_vhost_without_queues_returns_stopped() {
+    let node = start(FieldTable::default());
+    node.ctl_ok(&["add_vhost", "links"]);
+    let ends = json!({"src-uri": "amqp://", "src-exchange": "amq.direct", "src-exchange-key": "k", "dest-uri": "amqp://", "dest-exchange": "amq.fanout"});
+    node.ctl_ok(&["set_parameter", "-p", "links", "shovel", "move", &ends.to_string()]);
+    let path = back_up(&node);
+    node.ctl_ok(&["clear_parameter", "-p", "links", "shovel", "move"]);
+    succeeds(restore(&node, &path, &["--if-exists", "skip"]));
+    assert!(node.ctl_ok(&["list_parameters", "-p", "links"]).contains("stopped"));
+}
+
+#[test]
 fn every_node_recognizes_a_backup_from_before_a_recovery() {
     let mut cluster = Cluster::start();
     cluster.is_whole();

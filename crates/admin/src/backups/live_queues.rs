@@ -11,7 +11,7 @@ use inboxes::FeatureLevel;
 use metadata::VHOST_LIMITS;
 use queue::{Overflow, QueueId, QueueLimits};
 use serde_json::Value;
-use shovel::{SHOVEL, STOPPED, UPSTREAM, Uri};
+use shovel::{SHOVEL, STOPPED, UPSTREAM, Uri, local_ends};
 use topology::policy::POLICY;
 use topology::{DestinationKind, ExchangeKind, QueueRecord, Topology, values};
 
@@ -156,7 +156,7 @@ impl Admin {
         parameters.retain_mut(|item| {
             let [name, vhost] = ["name", "vhost"].map(|field| text(item, field).escape_debug().to_string());
             if item["component"] == VHOST_LIMITS {
-                let is_omitted = plan.if_exists != IfExists::Replace && self.is_superseded(item, live);
+                let is_omitted = plan.if_exists != IfExists::Replace && self.is_superseded(text(item, "vhost"), live);
                 if is_omitted {
                     let limits = &item["value"];
                     let text =
@@ -184,8 +184,8 @@ impl Admin {
         stopped
     }
 
-    fn is_superseded(&self, item: &Value, live: &LiveQueues) -> bool {
-        self.node.vhost(text(item, "vhost")).is_some_and(|vhost| live.supersedes_backup(&vhost.read()))
+    fn is_superseded(&self, vhost: &str, live: &LiveQueues) -> bool {
+        self.node.vhost(vhost).is_some_and(|vhost| live.supersedes_backup(&vhost.read()))
     }
 
     /// Why a parameter must not start its link. `None` if it may, or if it starts none.
@@ -201,8 +201,9 @@ impl Admin {
         if live.is_repeated && is_stopped() == Some(true) {
             return Some("it was stopped when the previous restore was interrupted".into());
         }
-        if self.is_superseded(item, live) {
-            return Some("it has been deleted or stopped since the backup, and its vhost has queues".into());
+        let ends = local_ends(vhost, value);
+        if self.is_superseded(vhost, live) || ends.iter().any(|(end, _)| self.is_superseded(end, live)) {
+            return Some("it has been deleted or stopped since the backup, and a vhost that it uses has queues".into());
         }
         let find = |vhosts: Vec<String>, name: Option<&str>, is_affected: &dyn Fn(&QueueRecord) -> bool| {
             vhosts.iter().find_map(|vhost| {
