@@ -70,7 +70,8 @@ fn a_shovel_of_another_cluster_starts_unless_it_can_remove_live_messages() {
     declare(&target, "plain", FieldTable::default());
     fill(&target, "plain", 0..1, 0);
     let own_address = format!("amqp://{}", target.addr());
-    // The last shovel connects to the target while it runs on the source.
+    let with_hostname = format!("{own_address}/other?hostname=vhost:/");
+    // The shovels with a host connect to the target while they run on the source.
     target.ctl_ok(&["pause_queue", "q"]);
     for (ends, is_stopped) in [
         (json!({"src-queue": "q", "dest-queue": "sent"}), true),
@@ -78,6 +79,14 @@ fn a_shovel_of_another_cluster_starts_unless_it_can_remove_live_messages() {
         (json!({"src-queue": "new", "dest-exchange": "amq.fanout"}), true),
         (json!({"src-queue": "new", "dest-queue": "plain"}), false),
         (json!({"src-uri": own_address, "src-queue": "q", "dest-queue": "sent"}), true),
+        (
+            json!({"src-protocol": "amqp10", "src-uri": own_address, "src-address": "/queues/%71", "dest-queue": "sent"}),
+            true,
+        ),
+        (
+            json!({"src-protocol": "amqp10", "src-uri": with_hostname, "src-address": "/queues/q", "dest-queue": "sent"}),
+            true,
+        ),
     ] {
         set_shovel(&source, ends.clone());
         succeeds(restore(&target, &back_up(&source), &APPEND));

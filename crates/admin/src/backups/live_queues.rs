@@ -12,6 +12,7 @@ use metadata::VHOST_LIMITS;
 use queue::{Overflow, QueueId, QueueLimits};
 use serde_json::Value;
 use shovel::{SHOVEL, STOPPED, UPSTREAM, Uri, local_ends};
+use text_input::percent;
 use topology::policy::POLICY;
 use topology::{DestinationKind, ExchangeKind, QueueRecord, Topology, values};
 
@@ -128,6 +129,12 @@ fn local_vhosts(value: &Value, default_vhost: &str) -> Vec<String> {
     uris(value, default_vhost).into_iter().filter(|uri| uri.remote.is_none()).map(|uri| uri.vhost).collect()
 }
 
+/// The virtual host that a source URI selects. An AMQP 1.0 URI can name it in `hostname`, which overrides the path.
+fn source_vhost(uri: &Uri) -> String {
+    let named = uri.hostname.as_deref().and_then(|hostname| hostname.strip_prefix("vhost:"));
+    named.unwrap_or(uri.vhost.as_str()).to_owned()
+}
+
 impl Admin {
     /// Treats every queue as live. The plan then notes the idle ones.
     pub(super) fn live_queues(&self, plan: &RestorePlan, incomplete: &Incomplete) -> LiveQueues {
@@ -222,9 +229,10 @@ impl Admin {
             return find(local_vhosts(&value["uri"], vhost), value["queue"].as_str(), &|_| true).map(takes);
         }
         let (destinations, destination) = (local_vhosts(&value["dest-uri"], "/"), value["dest-queue"].as_str());
-        let source = value["src-queue"].as_str().or_else(|| value["src-address"].as_str()?.rsplit('/').next());
+        let address = value["src-address"].as_str().and_then(|it| it.rsplit('/').next()).map(percent::decode_lossy);
+        let source = value["src-queue"].as_str().or(address.as_deref());
         // A host name can refer to this cluster, except in a shovel that would then lead from a queue to itself.
-        let sources = uris(&value["src-uri"], "/").into_iter().map(|uri| uri.vhost);
+        let sources = uris(&value["src-uri"], "/").into_iter().map(|uri| source_vhost(&uri));
         let sources = sources.filter(|vhost| source != destination || !destinations.contains(vhost)).collect();
         source.and_then(|name| find(sources, Some(name), &|_| true)).map(takes).or_else(|| {
             let queue = find(destinations, destination, &|queue| has_drop_head_limit(&queue.settings.limits))?;
