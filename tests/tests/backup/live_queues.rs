@@ -221,6 +221,22 @@ fn a_removed_shovel_of_a_vhost_without_queues_returns_stopped() {
 }
 
 #[test]
+fn a_repeated_restore_omits_the_policy_that_the_first_one_has_omitted() {
+    let node = Node::start();
+    for queue in ["q", "large"] {
+        declare(&node, queue, FieldTable::default());
+    }
+    fill(&node, "large", 0..300, 20_000);
+    node.ctl_ok(&["set_policy", "short", "^q$", r#"{"max-length": 3}"#]);
+    let path = back_up(&node);
+    node.ctl_ok(&["clear_policy", "short"]);
+    Wire::open(&node).call(queue_delete("large"));
+    interrupt_restore(&node, &path, &["--if-exists", "skip"]);
+    succeeds(restore(&node, &path, &["--if-exists", "skip"]));
+    assert!(!node.ctl_ok(&["list_policies"]).contains("short"));
+}
+
+#[test]
 fn every_node_recognizes_a_backup_from_before_a_recovery() {
     let mut cluster = Cluster::start();
     cluster.is_whole();

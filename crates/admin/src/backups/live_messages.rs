@@ -311,11 +311,14 @@ impl Admin {
         let adopts = plan.if_exists == IfExists::Append && !self.is_own_cluster_id(&plan.manifest.cluster_id);
         let filled: BTreeSet<_> =
             plan.manifest.queues.iter().filter(|it| accepted.contains(&it.id)).filter_map(existing_id).collect();
+        let has_pending_definitions = self.nodes_with_pending_definitions().next().is_some();
+        // A restore sets its policies before it sends messages. A policy that the repeated restore still lacks was omitted.
+        let protects_idle_queues = live.is_own_backup && !has_pending_definitions;
         let targets = Targets {
             protected: filled
                 .iter()
                 .copied()
-                .filter(|it| plan.if_exists != IfExists::Replace && live.contains(*it))
+                .filter(|it| plan.if_exists != IfExists::Replace && (protects_idle_queues || live.contains(*it)))
                 .collect(),
             filled,
             adopted: plan.manifest.queues.iter().filter(|_| adopts).filter_map(existing_id).collect(),
@@ -324,7 +327,7 @@ impl Admin {
             (Decisions { plan, report, accepted }, BTreeMap::<String, Vec<Value>>::new());
         let (rebuilt, mut omitted_bindings) = (self.rebuilt_vhosts(plan), BTreeSet::new());
         // An interrupted replacement has removed the bindings of its deleted queues itself.
-        let restores_all_bindings = plan.selects_queues || self.nodes_with_pending_definitions().next().is_some();
+        let restores_all_bindings = plan.selects_queues || has_pending_definitions;
         for (name, mut scope) in scopes {
             let enables_skipping = self.node.peers().all_support(FeatureLevel::RELAXED_VALIDATION)
                 && (skips_unsupported_policies(document, name) || !document.as_object().is_some_and(is_own_export));
