@@ -9,7 +9,7 @@ use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::methods::{consume, qos, reject, table, text};
 use warrenmq_tests::{Node, Wire, eventually};
 
-use crate::{assert_holds, backup, body, declare, drain, fill, restore, succeeds};
+use crate::{assert_holds, backup, body, declare, drain, fill, restore, succeeds, verified};
 
 /// Stops the load when the test ends or panics.
 struct Stop<'a>(&'a AtomicBool);
@@ -125,4 +125,17 @@ fn one_node_is_restored_to_three() {
         assert_holds(cluster.node(1), queue, 0..200, 3000);
         assert_eq!(drain(&source, queue).len(), 200, "a backup consumes nothing");
     }
+}
+
+#[test]
+fn a_node_that_is_catching_up_backs_up_all_shards() {
+    let mut cluster = Cluster::start_with("message_log.file_size = 1MiB\ncatch_up.max_rate = 32KiB\n");
+    cluster.is_whole();
+    declare(cluster.node(0), "q", FieldTable::default());
+    (0..20).for_each(|batch| fill(cluster.node(0), "q", batch * 50..(batch + 1) * 50, 10_000));
+    cluster.lose_disk(2);
+    cluster.start_one(2);
+    let path = cluster.node(2).directory().join("all.wmqbackup");
+    succeeds(backup(cluster.node(2), &path, &[]));
+    assert_eq!(verified(&path)["messages"], 1000);
 }

@@ -138,8 +138,12 @@ impl Admin {
 fn has_majority(node: &Node, shard: ShardId) -> bool {
     let (peers, connected) = (node.peers(), node.peers().connected());
     let is_reachable = |member| member == peers.me() || connected.contains(&member);
-    !peers.all_support(FeatureLevel::PARTIAL_REPLICATION)
-        || node.groups().configuration(shard).is_some_and(|it| !it.is_empty() && it.quorum(is_reachable))
+    let is_available = match node.groups().configuration(shard).filter(|it| !it.is_empty()) {
+        Some(configuration) => configuration.quorum(is_reachable),
+        // A node that is still receiving a shard knows its leader, but not its voters.
+        None => node.groups().leader(shard).is_some_and(is_reachable),
+    };
+    is_available || !peers.all_support(FeatureLevel::PARTIAL_REPLICATION)
 }
 
 /// Waits until this node has all definitions that were committed before the call, and all such messages of these shards.
