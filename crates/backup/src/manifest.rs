@@ -258,11 +258,11 @@ impl Manifest {
     /// Whether `previous`, a backup of the same cluster, may have a message that this backup is missing.
     ///
     /// Dead-lettering, a shovel or a restore gives a message another queue ID or sequence number. `previous` can therefore have
-    /// any message that it does not list as missing itself.
+    /// any message that it does not list as missing itself. An unavailable queue can have received such messages between two outages.
     pub(crate) fn is_worse_than(&self, previous: &Self) -> bool {
         let missing: BTreeMap<u64, &Ranges> = previous.queues.iter().map(|queue| (queue.id, &queue.missing)).collect();
         let lacks_more = |queue: &QueueEntry| match missing.get(&queue.id) {
-            Some(missing) => !queue.missing.without(missing).is_empty(),
+            Some(missing) => queue.is_unavailable() || !queue.missing.without(missing).is_empty(),
             None => !queue.missing.is_empty(),
         };
         self.has_unfinished_restore && !previous.has_unfinished_restore || self.queues.iter().any(lacks_more)

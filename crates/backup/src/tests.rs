@@ -167,6 +167,17 @@ fn a_newer_format_is_not_reported_as_corruption() {
 }
 
 #[test]
+fn a_backup_with_an_unavailable_queue_is_worse_than_an_earlier_one() {
+    let [earlier, later] = [manifest(&[(0, 3)], 0), manifest(&[], 0)].map(|mut manifest| {
+        let mut target = QueueEntry { id: 8, ..QueueEntry::default() };
+        target.mark_unavailable();
+        manifest.queues.push(target);
+        manifest
+    });
+    assert!(later.is_worse_than(&earlier), "the messages can have moved to the unavailable queue");
+}
+
+#[test]
 fn a_directory_keeps_only_the_files_and_messages_that_are_live() {
     let root = tempfile::tempdir().expect("a directory");
     let directory = root.path();
