@@ -101,7 +101,7 @@ impl Admin {
         Ok(Captures { entries: entries.map(|entry| (entry.id, entry)).collect(), own, remote, was_restoring })
     }
 
-    /// Also returns the unavailable shards. It starts again if a replica moves or a participant fails during the capture.
+    /// Also returns the unavailable shards. It starts again if a replica moves, a participant fails or a shard returns during the capture.
     async fn capture_all(&self) -> anyhow::Result<(Captures, BTreeSet<ShardId>)> {
         let mut attempts = 0;
         loop {
@@ -111,6 +111,10 @@ impl Admin {
             attempts += 1;
             match self.capture(&participants).await {
                 Err(_) if attempts < MAX_ATTEMPTS && Participants::choose(&self.node) != participants => {}
+                // The capture waits for the end of a network partition of this node, during which all shards seem unavailable.
+                Ok(_)
+                    if attempts < MAX_ATTEMPTS
+                        && !participants.unavailable.is_subset(&Participants::choose(&self.node).unavailable) => {}
                 result => return result.map(|captures| (captures, participants.unavailable)),
             }
         }
