@@ -6,7 +6,10 @@ use amq_protocol::protocol::BasicProperties;
 use amq_protocol::types::{AMQPValue, FieldTable};
 use serde_json::{Value, json};
 use warrenmq_tests::cluster::Cluster;
-use warrenmq_tests::methods::{consume, exchange_declare, queue_bind, queue_delete, queue_purge, table, text};
+use warrenmq_tests::methods::{
+    consume, exchange_bind, exchange_declare, exchange_unbind, queue_bind, queue_delete, queue_purge, queue_unbind,
+    table, text,
+};
 use warrenmq_tests::{Node, Wire, With as _, eventually};
 
 use crate::failures::{interrupt_restore, recover, through_proxy};
@@ -67,7 +70,8 @@ fn a_shovel_of_another_cluster_starts_unless_it_can_remove_live_messages() {
     declare(&target, "plain", FieldTable::default());
     fill(&target, "plain", 0..1, 0);
     let own_address = format!("amqp://{}", target.addr());
-    // The last shovel connects to the target while it runs on the source.
+    let with_hostname = format!("{own_address}/other?hostname=vhost:/");
+    // The shovels with a host connect to the target while they run on the source.
     target.ctl_ok(&["pause_queue", "q"]);
     for (ends, is_stopped) in [
         (json!({"src-queue": "q", "dest-queue": "sent"}), true),
@@ -75,6 +79,14 @@ fn a_shovel_of_another_cluster_starts_unless_it_can_remove_live_messages() {
         (json!({"src-queue": "new", "dest-exchange": "amq.fanout"}), true),
         (json!({"src-queue": "new", "dest-queue": "plain"}), false),
         (json!({"src-uri": own_address, "src-queue": "q", "dest-queue": "sent"}), true),
+        (
+            json!({"src-protocol": "amqp10", "src-uri": own_address, "src-address": "/queues/%71", "dest-queue": "sent"}),
+            true,
+        ),
+        (
+            json!({"src-protocol": "amqp10", "src-uri": with_hostname, "src-address": "/queues/q", "dest-queue": "sent"}),
+            true,
+        ),
     ] {
         set_shovel(&source, ends.clone());
         succeeds(restore(&target, &back_up(&source), &APPEND));
@@ -127,7 +139,8 @@ fn a_removed_binding_does_not_divert_live_messages_to_a_queue_that_drops_them() 
         declare(&node, queue, FieldTable::default());
         client.call(queue_bind(queue, exchange, queue));
     }
-    declare(&node, "retired", table([("x-max-length", AMQPValue::LongInt(1))]));
+    let without_route = ("x-dead-letter-exchange", text("amq.direct"));
+    declare(&node, "retired", table([("x-max-length", AMQPValue::LongInt(1)), without_route]));
     client.call(queue_bind("retired", "in", "retired"));
     let path = back_up(&node);
     for queue in ["retired", "plain"] {
@@ -158,6 +171,69 @@ fn a_removed_full_queue_does_not_reject_the_publishes_of_a_live_one() {
     let notes = succeeds(restore(&node, &path, &["--if-exists", "skip"]));
     publish_all(&node, "amq.fanout", "", (3..6).map(|it| (BasicProperties::default(), body(it, 1000))));
     assert!(notes.contains("reject live publishes"), "{notes}");
+}
+
+#[test]
+fn a_full_queue_behind_an_exchange_does_not_reject_live_publishes() {
+    let node = start(FieldTable::default());
+    declare(&node, "full", table([("x-max-length", AMQPValue::LongInt(1)), ("x-overflow", text("reject-publish"))]));
+    fill(&node, "full", 0..1, 0);
+    let mut client = Wire::open(&node);
+    client.call(queue_bind("q", "amq.fanout", ""));
+    client.call(queue_bind("full", "amq.direct", ""));
+    client.call(exchange_bind("amq.direct", "amq.fanout", ""));
+    let path = back_up(&node);
+    let assert_omitted = || {
+        let notes = succeeds(restore(&node, &path, &["--if-exists", "skip"]));
+        assert!(notes.contains("reject live publishes"), "{notes}");
+        publish_all(&node, "amq.fanout", "", [(BasicProperties::default(), Vec::new())]);
+    };
+    client.call(exchange_unbind("amq.direct", "amq.fanout", ""));
+    assert_omitted();
+    client.call(exchange_bind("amq.direct", "amq.fanout", ""));
+    client.call(queue_delete("full"));
+    assert_omitted();
+}
+
+#[test]
+fn a_removed_binding_does_not_push_messages_out_of_a_live_queue() {
+    let node = start(table([("x-max-length", AMQPValue::LongInt(3))]));
+    let mut client = Wire::open(&node);
+    client.call(queue_bind("q", "amq.fanout", ""));
+    let path = back_up(&node);
+    client.call(queue_unbind("q", "amq.fanout", ""));
+    let notes = succeeds(restore(&node, &path, &["--if-exists", "skip"]));
+    publish_all(&node, "amq.fanout", "", [(BasicProperties::default(), Vec::new())]);
+    assert_holds(&node, "q", 0..3, 1000);
+    assert!(notes.contains("could push live messages out"), "{notes}");
+}
+
+#[test]
+fn a_removed_shovel_of_a_vhost_without_queues_returns_stopped() {
+    let node = start(FieldTable::default());
+    node.ctl_ok(&["add_vhost", "links"]);
+    let ends = json!({"src-uri": "amqp://", "src-exchange": "amq.direct", "src-exchange-key": "k", "dest-uri": "amqp://", "dest-exchange": "amq.fanout"});
+    node.ctl_ok(&["set_parameter", "-p", "links", "shovel", "move", &ends.to_string()]);
+    let path = back_up(&node);
+    node.ctl_ok(&["clear_parameter", "-p", "links", "shovel", "move"]);
+    succeeds(restore(&node, &path, &["--if-exists", "skip"]));
+    assert!(node.ctl_ok(&["list_parameters", "-p", "links"]).contains("stopped"));
+}
+
+#[test]
+fn a_repeated_restore_omits_the_policy_that_the_first_one_has_omitted() {
+    let node = Node::start();
+    for queue in ["q", "large"] {
+        declare(&node, queue, FieldTable::default());
+    }
+    fill(&node, "large", 0..300, 20_000);
+    node.ctl_ok(&["set_policy", "short", "^q$", r#"{"max-length": 3}"#]);
+    let path = back_up(&node);
+    node.ctl_ok(&["clear_policy", "short"]);
+    Wire::open(&node).call(queue_delete("large"));
+    interrupt_restore(&node, &path, &["--if-exists", "skip"]);
+    succeeds(restore(&node, &path, &["--if-exists", "skip"]));
+    assert!(!node.ctl_ok(&["list_policies"]).contains("short"));
 }
 
 #[test]

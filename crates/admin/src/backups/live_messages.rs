@@ -17,7 +17,7 @@ use topology::{DestinationKind, QueueRecord, QueueSettings, Topology};
 use super::forecast::{
     Forecast, Hop, POLICY_SECTIONS, RestoredPolicy, Routes, removes_more, skips_unsupported_policies,
 };
-use super::live_queues::{LiveQueues, RouteChange};
+use super::live_queues::{LiveQueues, RouteChange, has_length_limit};
 use super::plan::total;
 use super::policy_order::{Candidate, Targets};
 use crate::Admin;
@@ -185,11 +185,28 @@ impl Decisions<'_> {
     }
 
     /// Reports the removed bindings that can harm live messages, and returns them in JSON.
-    fn omit_harmful_bindings(&mut self, scope: &Scope<'_>, settings: &BTreeMap<&str, QueueSettings>) -> Vec<String> {
+    fn omit_harmful_bindings(
+        &mut self,
+        scope: &Scope<'_>,
+        settings: &BTreeMap<&str, QueueSettings>,
+        routes: &Routes,
+        live: &LiveQueues,
+    ) -> Vec<String> {
         let mut omitted = Vec::new();
         for (binding, change) in &scope.removed_bindings {
-            let queue = binding["destination"].as_str().filter(|_| binding["destination_type"] == "queue");
-            if let Some(harm) = change.harm(queue.and_then(|name| settings.get(name)).map(|it| &it.limits)) {
+            let destination = binding["destination"].as_str().unwrap_or_default();
+            let harm_through = |queue: &str| {
+                let is_live = scope.kept.get(queue).is_some_and(|it| live.contains(it.id));
+                change.harm(settings.get(queue).map(|it| &it.limits), is_live)
+            };
+            let harm = if binding["destination_type"] == "queue" {
+                harm_through(destination)
+            } else {
+                change
+                    .harm(None, false)
+                    .or_else(|| limited_queues_behind(destination, settings, routes).into_iter().find_map(harm_through))
+            };
+            if let Some(harm) = harm {
                 self.report_omission(format!("a binding that {harm} (the binding is {binding})"));
                 omitted.push(binding.to_string());
             }
@@ -220,6 +237,22 @@ fn drops_head(limits: &QueueLimits, size: (u64, u64)) -> bool {
 /// The messages and bytes of a queue after these are added.
 fn size_with(current: &Figures, (messages, bytes): (u64, u64)) -> (u64, u64) {
     (messages.saturating_add(total(&current.counts)), bytes.saturating_add(current.ready_bytes + current.unacked_bytes))
+}
+
+/// The queues with a length limit that the messages of an exchange can reach.
+fn limited_queues_behind<'a>(
+    exchange: &str,
+    settings: &BTreeMap<&'a str, QueueSettings>,
+    routes: &Routes,
+) -> Vec<&'a str> {
+    let (source, mut queues) = (Hop::Exchange(exchange.into()), Vec::new());
+    for (&name, _) in settings.iter().filter(|(_, it)| has_length_limit(&it.limits)) {
+        let target = Hop::Queue(name.into());
+        if routes.upstream_of(&target).contains(&source) {
+            queues.push(name);
+        }
+    }
+    queues
 }
 
 fn scopes<'a>(
@@ -278,11 +311,14 @@ impl Admin {
         let adopts = plan.if_exists == IfExists::Append && !self.is_own_cluster_id(&plan.manifest.cluster_id);
         let filled: BTreeSet<_> =
             plan.manifest.queues.iter().filter(|it| accepted.contains(&it.id)).filter_map(existing_id).collect();
+        let has_pending_definitions = self.nodes_with_pending_definitions().next().is_some();
+        // A restore sets its policies before it sends messages. A policy that the repeated restore still lacks was omitted.
+        let protects_idle_queues = live.is_own_backup && !has_pending_definitions;
         let targets = Targets {
             protected: filled
                 .iter()
                 .copied()
-                .filter(|it| plan.if_exists != IfExists::Replace && live.contains(*it))
+                .filter(|it| plan.if_exists != IfExists::Replace && (protects_idle_queues || live.contains(*it)))
                 .collect(),
             filled,
             adopted: plan.manifest.queues.iter().filter(|_| adopts).filter_map(existing_id).collect(),
@@ -291,7 +327,7 @@ impl Admin {
             (Decisions { plan, report, accepted }, BTreeMap::<String, Vec<Value>>::new());
         let (rebuilt, mut omitted_bindings) = (self.rebuilt_vhosts(plan), BTreeSet::new());
         // An interrupted replacement has removed the bindings of its deleted queues itself.
-        let restores_all_bindings = plan.selects_queues || self.nodes_with_pending_definitions().next().is_some();
+        let restores_all_bindings = plan.selects_queues || has_pending_definitions;
         for (name, mut scope) in scopes {
             let enables_skipping = self.node.peers().all_support(FeatureLevel::RELAXED_VALIDATION)
                 && (skips_unsupported_policies(document, name) || !document.as_object().is_some_and(is_own_export));
@@ -345,7 +381,7 @@ impl Admin {
             decisions.warn_of_stream_retention(&scope, &settings);
             decisions.warn_of_queue_ttl(&scope, &settings);
             decisions.warn_of_limited_queues(name, &scope, &settings, live);
-            omitted_bindings.extend(decisions.omit_harmful_bindings(&scope, &settings));
+            omitted_bindings.extend(decisions.omit_harmful_bindings(&scope, &settings, &routes, live));
         }
         for section in POLICY_SECTIONS {
             let Some(Value::Array(items)) = document.get_mut(section) else { continue };

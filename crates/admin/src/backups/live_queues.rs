@@ -11,7 +11,8 @@ use inboxes::FeatureLevel;
 use metadata::VHOST_LIMITS;
 use queue::{Overflow, QueueId, QueueLimits};
 use serde_json::Value;
-use shovel::{SHOVEL, STOPPED, UPSTREAM, Uri};
+use shovel::{SHOVEL, STOPPED, UPSTREAM, Uri, local_ends};
+use text_input::percent;
 use topology::policy::POLICY;
 use topology::{DestinationKind, ExchangeKind, QueueRecord, Topology, values};
 
@@ -49,7 +50,7 @@ fn text<'a>(item: &'a Value, field: &str) -> &'a str {
     item[field].as_str().unwrap_or_default()
 }
 
-fn has_length_limit(limits: &QueueLimits) -> bool {
+pub(super) fn has_length_limit(limits: &QueueLimits) -> bool {
     limits.max_length.or(limits.max_length_bytes).is_some()
 }
 
@@ -62,7 +63,7 @@ fn has_drop_head_limit(limits: &QueueLimits) -> bool {
 pub(super) struct RouteChange {
     /// It takes messages from the alternate exchange or from the other bindings.
     diverts: bool,
-    /// It can match the same messages as an existing binding.
+    /// It can match the same messages as an existing binding of its exchange, or of an exchange that routes to that one.
     overlaps: bool,
 }
 
@@ -93,20 +94,24 @@ impl RouteChange {
                 _ => current.bindings_from(&exchange.name).next().is_some(),
             };
             let selects_one = matches!(exchange.routes_as, ConsistentHash | ModulusHash | Random | LocalRandom);
-            Some((binding, Self { diverts: exchange.alternate.is_some() || (selects_one && overlaps), overlaps }))
+            let diverts = exchange.alternate.is_some() || (selects_one && overlaps);
+            let is_destination = current.bindings_to(DestinationKind::Exchange, &exchange.name).next().is_some();
+            Some((binding, Self { diverts, overlaps: overlaps || is_destination }))
         };
         bindings.filter_map(change).collect()
     }
 
-    /// Describes what the binding can do to live messages if its destination has no consumers. `queue` is `None` for an exchange.
-    pub(super) fn harm(self, queue: Option<&QueueLimits>) -> Option<&'static str> {
-        let drops = |limits: &QueueLimits| {
-            let removes = limits.message_ttl_ms.is_some() || has_drop_head_limit(limits);
-            limits.expires_ms.is_some() || (removes && !limits.dead_letters)
-        };
+    /// Describes what the binding can do to live messages if it leads to a queue without consumers. `queue` is `None` for an exchange.
+    /// `is_live` means that the queue is live and is not replaced.
+    pub(super) fn harm(self, queue: Option<&QueueLimits>, is_live: bool) -> Option<&'static str> {
+        // A dead letter exchange is no protection, because it can be missing or have no route.
+        let drops =
+            |limits: &QueueLimits| limits.message_ttl_ms.or(limits.expires_ms).is_some() || has_drop_head_limit(limits);
         let rejects = |limits: &QueueLimits| has_length_limit(limits) && limits.overflow != Overflow::DropHead;
         if self.diverts && queue.is_none_or(drops) {
             Some("would divert live messages to a destination that can drop them")
+        } else if is_live && queue.is_some_and(has_drop_head_limit) {
+            Some("could push live messages out of a queue at its length limit")
         } else {
             ((self.diverts || self.overlaps) && queue.is_some_and(rejects))
                 .then_some("could make a full queue reject live publishes")
@@ -122,6 +127,12 @@ fn uris(value: &Value, default_vhost: &str) -> Vec<Uri> {
 
 fn local_vhosts(value: &Value, default_vhost: &str) -> Vec<String> {
     uris(value, default_vhost).into_iter().filter(|uri| uri.remote.is_none()).map(|uri| uri.vhost).collect()
+}
+
+/// The virtual host that a source URI selects. An AMQP 1.0 URI can name it in `hostname`, which overrides the path.
+fn source_vhost(uri: &Uri) -> String {
+    let named = uri.hostname.as_deref().and_then(|hostname| hostname.strip_prefix("vhost:"));
+    named.unwrap_or(uri.vhost.as_str()).to_owned()
 }
 
 impl Admin {
@@ -152,7 +163,7 @@ impl Admin {
         parameters.retain_mut(|item| {
             let [name, vhost] = ["name", "vhost"].map(|field| text(item, field).escape_debug().to_string());
             if item["component"] == VHOST_LIMITS {
-                let is_omitted = plan.if_exists != IfExists::Replace && self.is_superseded(item, live);
+                let is_omitted = plan.if_exists != IfExists::Replace && self.is_superseded(text(item, "vhost"), live);
                 if is_omitted {
                     let limits = &item["value"];
                     let text =
@@ -180,8 +191,8 @@ impl Admin {
         stopped
     }
 
-    fn is_superseded(&self, item: &Value, live: &LiveQueues) -> bool {
-        self.node.vhost(text(item, "vhost")).is_some_and(|vhost| live.supersedes_backup(&vhost.read()))
+    fn is_superseded(&self, vhost: &str, live: &LiveQueues) -> bool {
+        self.node.vhost(vhost).is_some_and(|vhost| live.supersedes_backup(&vhost.read()))
     }
 
     /// Why a parameter must not start its link. `None` if it may, or if it starts none.
@@ -197,8 +208,9 @@ impl Admin {
         if live.is_repeated && is_stopped() == Some(true) {
             return Some("it was stopped when the previous restore was interrupted".into());
         }
-        if self.is_superseded(item, live) {
-            return Some("it has been deleted or stopped since the backup, and its vhost has queues".into());
+        let ends = local_ends(vhost, value);
+        if self.is_superseded(vhost, live) || ends.iter().any(|(end, _)| self.is_superseded(end, live)) {
+            return Some("it has been deleted or stopped since the backup, and a vhost that it uses has queues".into());
         }
         let find = |vhosts: Vec<String>, name: Option<&str>, is_affected: &dyn Fn(&QueueRecord) -> bool| {
             vhosts.iter().find_map(|vhost| {
@@ -217,9 +229,10 @@ impl Admin {
             return find(local_vhosts(&value["uri"], vhost), value["queue"].as_str(), &|_| true).map(takes);
         }
         let (destinations, destination) = (local_vhosts(&value["dest-uri"], "/"), value["dest-queue"].as_str());
-        let source = value["src-queue"].as_str().or_else(|| value["src-address"].as_str()?.rsplit('/').next());
+        let address = value["src-address"].as_str().and_then(|it| it.rsplit('/').next()).map(percent::decode_lossy);
+        let source = value["src-queue"].as_str().or(address.as_deref());
         // A host name can refer to this cluster, except in a shovel that would then lead from a queue to itself.
-        let sources = uris(&value["src-uri"], "/").into_iter().map(|uri| uri.vhost);
+        let sources = uris(&value["src-uri"], "/").into_iter().map(|uri| source_vhost(&uri));
         let sources = sources.filter(|vhost| source != destination || !destinations.contains(vhost)).collect();
         source.and_then(|name| find(sources, Some(name), &|_| true)).map(takes).or_else(|| {
             let queue = find(destinations, destination, &|queue| has_drop_head_limit(&queue.settings.limits))?;
