@@ -384,7 +384,10 @@ impl<P: Protocol> ConnectionTask<P> {
     /// Passes the unhandled input to the connection. Returns whether any was used. `Err`: the connection is over.
     #[inline]
     fn offer_input(&mut self) -> Result<bool, ()> {
-        if let Some(mut spooled) = self.spooled_input.take_if(|it| it.is_complete(self.input_bytes)) {
+        let (session, input_bytes) = (&mut self.connection.session, self.input_bytes);
+        let restorable =
+            self.spooled_input.take_if(|it| it.is_complete(input_bytes) && !session.block_on_message_excess());
+        if let Some(mut spooled) = restorable {
             self.restore_input(&mut spooled)?;
         }
         let offered_bytes = if self.spooled_input.is_some() { 0 } else { self.input_bytes };

@@ -324,6 +324,15 @@ impl Session {
         self.cx.blocks_publishers() && self.backpressure.block(&mut self.cx)
     }
 
+    /// Like [`Self::block_on_alarm`], but only while messages fill the memory. It precedes the restoration of spooled input, because
+    /// any number of clients can complete a spooled message at the same time.
+    pub fn block_on_message_excess(&mut self) -> bool {
+        let alarms = self.cx.node.alarms();
+        let is_full = alarms.is_memory_short() && alarms.has_message_excess();
+        // A client that has disconnected cannot wait, so its message would be discarded.
+        is_full && !self.backpressure.is_disconnected() && self.block_on_alarm()
+    }
+
     /// Whether a resource alarm blocks the connection.
     pub fn is_blocked(&self) -> bool {
         self.backpressure.is_blocked()

@@ -105,6 +105,38 @@ fn a_paused_upload_moves_to_disk_and_arrives_intact() {
 }
 
 #[test]
+fn spooled_messages_are_not_restored_while_other_messages_fill_the_memory() {
+    let node = mqtt::start("");
+    let (mut publisher, mut observer) = (Wire::open(&node), Wire::open(&node));
+    observer.call(queue_declare("q"));
+    observer.publish("", "q", vec![0; FRAME_BYTES]);
+    observer.has_ready("q", 1);
+    begin_message(&mut publisher, 1, 2);
+    publisher.open_channel(2);
+    let (mut device, packet) = (Connect::clean("c").to(&node), Publish::new("t", vec![0; 300_000], 1).bytes(5));
+    device.send(&packet[..290_000]);
+    let connections = |column| node.ctl_ok(&["-s", "list_connections", column]);
+    eventually("the node has read the start", || {
+        connections("recv_oct").lines().any(|line| line.parse().is_ok_and(|bytes: u64| bytes > 200_000))
+    });
+    node.ctl_ok(&["eval", "rabbit_alarm:set_alarm({{resource_limit, memory, node()}, []})."]);
+    eventually("both messages are on disk", || node.spilled_bytes() > 380_000);
+    // The disk alarm keeps the queue's message in memory, where it exceeds a watermark of zero.
+    node.ctl_ok(&["set_disk_free_limit", "1000000GB"]);
+    eventually("the disk alarm is set", || node.ctl_ok(&["status"]).contains("isk space alarm"));
+    raise_alarm(&node);
+    publisher.send_frame(3, 1, &[0; FRAME_BYTES]);
+    device.send(&packet[290_000..]);
+    eventually("both clients are blocked", || connections("state").matches("blocked").count() == 2);
+    assert_eq!(observer.ready("q"), 1);
+    node.set_watermark(1 << 30);
+    node.ctl_ok(&["set_disk_free_limit", "1MB"]);
+    node.ctl_ok(&["eval", "rabbit_alarm:clear_alarm({resource_limit, memory, node()})."]);
+    device.expect(kind::PUBACK);
+    observer.has_ready("q", 2);
+}
+
+#[test]
 fn blocked_stomp_clients_keep_no_large_read_buffers() {
     const CLIENTS: u32 = 40;
     let node = stomp::start("");
