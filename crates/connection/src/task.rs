@@ -403,6 +403,10 @@ impl<P: Protocol> ConnectionTask<P> {
         if self.input.len() <= SMALL_REST || !alarms.is_memory_short() || alarms.is_disk_short() {
             return;
         }
+        // Input that stays in memory keeps its buffer, which each read would otherwise have to allocate again.
+        if alarms.reserve_input_space(input.len() as u64).is_none() {
+            return;
+        }
         if self.spooled_input.is_none() {
             let large_frame =
                 || self.connection.frame_bytes(input).filter(|bytes| *bytes > OVERSIZED_BYTES.max(input.len()));

@@ -82,8 +82,10 @@ pub struct Alarms {
     is_above_watermark: Mutex<bool>,
     /// Whether the memory and disk alarms were last announced as set. The lock serializes full checks.
     announced: Mutex<[bool; 2]>,
-    /// The sum of all [`Reservation`]s of disk space.
+    /// The sum of all [`Reservation`]s of disk space for output.
     spooled_bytes: Arc<AtomicU64>,
+    /// The sum of all [`Reservation`]s of disk space for input.
+    spooled_input_bytes: Arc<AtomicU64>,
     spooled_blocks: Arc<SharedBlocks<Reservation>>,
     /// The sum of all [`Reservation`]s of read-ahead.
     read_ahead_bytes: Arc<AtomicU64>,
@@ -108,7 +110,7 @@ pub struct Alarms {
     pub(crate) transaction_abort_bytes: AtomicU64,
 }
 
-/// Memory that is about to be allocated, a stream consumer's read-ahead, routes, or disk space for spooled output. It counts against its limit
+/// Memory that is about to be allocated, a stream consumer's read-ahead, routes, or disk space for spooled data. It counts against its limit
 /// until this value is dropped.
 #[derive(Debug)]
 pub struct Reservation {
@@ -166,6 +168,7 @@ impl Alarms {
             is_above_watermark: Mutex::new(false),
             announced: Mutex::new([false; 2]),
             spooled_bytes: Arc::default(),
+            spooled_input_bytes: Arc::default(),
             spooled_blocks: Arc::default(),
             read_ahead_bytes: Arc::default(),
             route_bytes: Arc::default(),
@@ -315,10 +318,21 @@ impl Alarms {
     /// Reserves disk space for output that a client does not read. Such output takes at most half of the space above the disk free limit,
     /// so it cannot raise the disk alarm by itself.
     pub fn reserve_spool_space(&self, bytes: u64) -> Option<Reservation> {
-        let free = self.shards.store().fs().free_bytes(self.shards.store().dir()).ok()?;
-        let room = free.saturating_sub(self.settings.disk_free_limit_bytes.bytes()).saturating_sub(bytes);
+        let room = self.disk_room_after(bytes)?;
         let limit = room.min(self.settings.memory_high_watermark_bytes.bytes().saturating_mul(MAX_SPOOLED_WATERMARKS));
         Reservation::within(limit, &self.spooled_bytes, bytes)
+    }
+
+    /// Reserves disk space for unhandled input, which takes at most half of the space above the disk free limit. A disk alarm that such
+    /// input has raised would never clear, because it blocks the clients whose input must be handled first.
+    pub fn reserve_input_space(&self, bytes: u64) -> Option<Reservation> {
+        Reservation::within(self.disk_room_after(bytes)?, &self.spooled_input_bytes, bytes)
+    }
+
+    /// The space above the disk free limit that remains after a write of `bytes`.
+    fn disk_room_after(&self, bytes: u64) -> Option<u64> {
+        let free = self.shards.store().fs().free_bytes(self.shards.store().dir()).ok()?;
+        Some(free.saturating_sub(self.settings.disk_free_limit_bytes.bytes()).saturating_sub(bytes))
     }
 
     /// The blocks of spooled output that connections share.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use amq_protocol::protocol::{AMQPClass, BasicProperties, basic, confirm, connection, tx};
 use amq_protocol::types::{AMQPValue, FieldTable};
 use rustix::process::Signal;
+use warrenmq_tests::bytes::header_bytes;
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::disk::SmallDisk;
 use warrenmq_tests::methods::{consume, publish, qos, queue_declare, reject, table, text};
@@ -55,6 +56,24 @@ fn a_message_for_which_the_disk_has_no_room_is_refused_and_others_are_taken() {
     other.publish_with(publish("", "q"), persistent(), "small");
     other.expect::<basic::Ack>();
     assert_eq!(other.take_text("q").as_deref(), Some("small"));
+}
+
+/// The disk alarm would block the only client that can free the file.
+#[test]
+fn the_spooled_input_of_a_blocked_client_does_not_raise_the_disk_alarm() {
+    const ROOM_BYTES: u64 = 4_000_000;
+    let Some(disk) = SmallDisk::mount(64) else { return };
+    let node = Node::start_as(setup(&disk, "message_log.file_size = 1MiB\ndisk_free_limit.absolute = 1MB\n"));
+    let mut client = Wire::open(&node);
+    client.send_on(1, publish("", "q"));
+    client.send_bytes(&header_bytes(1, BasicProperties::default(), 8_000_001));
+    (0..80).for_each(|_| client.send_frame(3, 1, &[0; 100_000]));
+    client.open_channel(2);
+    node.ctl_ok(&["set_disk_free_limit", &(disk.free_bytes() - ROOM_BYTES).to_string()]);
+    node.ctl_ok(&["eval", "rabbit_alarm:set_alarm({{resource_limit, memory, node()}, []})."]);
+    client.send_on(2, publish("", "q"));
+    eventually("the client is blocked", || node.ctl_ok(&["list_connections", "state"]).contains("blocked"));
+    assert!(node.spilled_bytes() < ROOM_BYTES);
 }
 
 /// Stores a message of 3 MiB in the queue `source`, which dead-letters to the queue `target`.
