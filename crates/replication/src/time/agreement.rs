@@ -56,6 +56,8 @@ pub(crate) struct Samples {
     pub(crate) voters: usize,
     /// The system clocks of the voters that have a sample, including this node if it is a voter.
     pub(crate) clocks: Vec<Bounds>,
+    /// The age of the oldest of these samples, in milliseconds.
+    pub(crate) age_ms: u64,
     /// The confirmed cluster times of other members.
     pub(crate) confirmed: Vec<Bounds>,
     /// The connected members whose release does not report its clock.
@@ -199,7 +201,8 @@ impl TimeAgreement {
         let is_step = bounds.earliest.saturating_sub(offset) > CLOCK_TOLERANCE_MS;
         let since_ms = self.step.map_or(monotonic_ms, |step| step.since_ms);
         self.step = is_step.then_some(Step { since_ms, target: bounds.earliest });
-        if is_step && monotonic_ms < since_ms + STEP_DELAY_MS {
+        // The last sample of a failed voter does not show that the step has lasted.
+        if is_step && monotonic_ms < since_ms + STEP_DELAY_MS + samples.age_ms {
             return offset;
         }
         let is_ahead = offset.saturating_sub(bounds.latest) > SLEW_THRESHOLD_MS;
@@ -322,6 +325,17 @@ mod tests {
         assert_eq!(run(&mut agreement, 21..=21, &samples(1, &[AHEAD])), Some(Bounds::exact(AHEAD)));
         assert_eq!(run(&mut agreement, 22..=31, &samples(1, &[TRUE])), Some(Bounds::exact(AHEAD - 10)));
         assert_eq!(agreement.status().lead_ms, HOUR - 10);
+    }
+
+    #[test]
+    fn old_samples_do_not_prolong_a_step() {
+        let mut agreement = started(&samples(3, &[TRUE; 3]));
+        let pending = run(&mut agreement, 1..=7, &samples(3, &[AHEAD, AHEAD, TRUE]));
+        for second in 8..=12 {
+            let stale = Samples { age_ms: (second - 7) * 1000, ..samples(3, &[AHEAD, AHEAD, TRUE]) };
+            assert_eq!(run(&mut agreement, second..=second, &stale), pending);
+        }
+        assert_eq!(run(&mut agreement, 13..=13, &samples(3, &[AHEAD, TRUE])), Some(Bounds::exact(TRUE)));
     }
 
     #[test]

@@ -21,7 +21,7 @@ use crate::groups::Groups;
 use crate::peers::Peers;
 use crate::wire::{ClockReport, NodeMessage};
 
-/// An older sample is ignored. This is shorter than the delay of a step, so one sample cannot cause a step.
+/// An older sample is ignored. Until then, the last sample of a failed voter postpones a step.
 const MAX_SAMPLE_AGE_MS: u64 = 5000;
 /// Reported times are capped at the largest time that queues can store.
 const MAX_TIME_MS: u64 = (1 << 48) - 1;
@@ -152,10 +152,12 @@ impl ClusterTime {
             false => state.samples.get(voter).map(|sample| sample.system),
         };
         let of_members = state.samples.iter().filter(|(member, _)| configuration.contains(**member));
+        let of_voters = configuration.voters.iter().filter_map(|voter| state.samples.get(voter));
         let samples = Samples {
             own,
             voters: configuration.voters.len(),
             clocks: configuration.voters.iter().filter_map(clock_of).collect(),
+            age_ms: of_voters.map(|sample| monotonic_ms.saturating_sub(sample.received_ms)).max().unwrap_or(0),
             confirmed: of_members.filter_map(|(_, sample)| sample.confirmed).collect(),
             legacy_members,
         };
