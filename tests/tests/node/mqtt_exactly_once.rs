@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use warrenmq_tests::methods::{queue_bind, queue_declare};
-use warrenmq_tests::mqtt::{Client, Connect, Publish, address, kind, number_property, start};
-use warrenmq_tests::{Node, Wire, With};
+use warrenmq_tests::mqtt::{Client, Connect, Publish, address, kind, number_property, packet, start};
+use warrenmq_tests::{Node, Wire, With, eventually};
 
 const SHARED: &str = "$share/tills/payments";
 
@@ -45,6 +45,29 @@ fn a_shared_message_stays_with_its_member_across_a_lost_connection_and_a_crash()
         first.disconnect();
         assert_no_backlog(&node, Connect::persistent("first").to(&node));
     }
+}
+
+#[test]
+fn a_member_with_a_full_window_drops_a_shared_message_that_another_has_received() {
+    let node = start("");
+    let mut first = Connect::persistent("first").to(&node).subscribed(SHARED, 2);
+    pay(&node, "charge", 2);
+    let sent = first.peek();
+    let receive_maximum = [33, 0, 1];
+    let second = Connect::persistent("second").with(|it| it.properties.extend(receive_maximum)).to(&node);
+    let mut second = second.subscribed(SHARED, 2).subscribed("own", 1);
+    assert_eq!(second.publish(&Publish::new("own", "unacknowledged", 1)), 0);
+    let own = second.peek();
+
+    // The connection ends before the PUBREC is saved, so the message is requeued.
+    first.send(&[packet(kind::PUBREC, &sent.id.to_be_bytes()), packet(kind::DISCONNECT, &[])].concat());
+    first.closed();
+    eventually("the requeued message is dropped", || {
+        node.ctl_ok(&["list_queues", "-s", "name", "messages"]).contains("-shared\t0\n")
+    });
+    Connect::clean("first").to(&node).disconnect();
+    second.send_ack(kind::PUBACK, own.id);
+    assert_no_backlog(&node, second);
 }
 
 #[test]

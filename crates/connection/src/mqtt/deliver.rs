@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use metadata::mqtt::{MqttOp, QueuePosition};
-use mqtt::convert::{Expiry, remaining_secs};
+use mqtt::convert::{Expiry, Stored, remaining_secs};
 use mqtt::encode::PublishHead;
 use mqtt::{Ack, AckKind, MAX_PACKET_BYTES, Property, Qos, Reason, SubscriptionOptions, Version, topic};
 use queue::{Message, Outcome, QueueId, Sequence, Token};
@@ -209,6 +209,16 @@ impl Outbound {
     }
 }
 
+/// The position by which sessions claim a message. Only a QoS 2 message has one.
+#[inline]
+fn exactly_once_position(place: Option<Place>, topic: &str, stored: &Stored<'_>) -> Option<QueuePosition> {
+    place.filter(|_| stored.qos == Qos::ExactlyOnce).map(|(queue, sequence)| QueuePosition {
+        queue: queue.0,
+        sequence: sequence.0,
+        checksum: checksum(topic, &stored.payload),
+    })
+}
+
 impl Adapter<'_> {
     #[inline]
     pub(super) fn deliver(&mut self, delivered: Delivered<&Message>, place: Option<Place>) {
@@ -216,10 +226,24 @@ impl Adapter<'_> {
         let must_wait = needs_window && (!self.mqtt.outbound.has_room() || !self.mqtt.outbound.waiting.is_empty());
         if self.is_closing() {
             // The end of the session requeues it.
+        } else if needs_window && delivered.redelivered && self.is_claimed(delivered.message, place) {
+            // The claim can end while the delivery waits.
+            self.acknowledge(delivered.tag);
+            self.mqtt.outbound.has_dropped = true;
         } else if must_wait || self.mqtt.outbound.is_authorizing || !self.send_delivery(&delivered, place) {
             self.session.defer_delivery(delivery_cost(delivered.message));
             self.mqtt.outbound.waiting.push_back((delivered.with_message(delivered.message.detached()), place));
         }
+    }
+
+    /// Whether a session has received or stored this QoS 2 message.
+    #[inline(never)]
+    fn is_claimed(&self, message: &Message, place: Option<Place>) -> bool {
+        let (_, key) = shards::split_envelope(message.envelope());
+        let (properties, mut topic) = (amqp::Properties::from_raw_trusted(message.properties()), String::new());
+        let stored = mapping(&self.mqtt.node).from_stored(key, properties, message.body(), &mut topic, None);
+        let position = exactly_once_position(place, &topic, &stored);
+        position.is_some_and(|it| self.session.vhost().mqtt().exchanges().is_claimed(it))
     }
 
     /// Returns `false` if the delivery has to wait for an assigned message, the window or the authorization backend.
@@ -270,11 +294,7 @@ impl Adapter<'_> {
         let stored = amqp::Properties::from_raw_trusted(message.properties());
         let stored =
             mapping(&self.mqtt.node).from_stored(key, stored, message.body(), topic, is_v5.then_some(&mut properties));
-        let position = place.filter(|_| stored.qos == Qos::ExactlyOnce).map(|(queue, sequence)| QueuePosition {
-            queue: queue.0,
-            sequence: sequence.0,
-            checksum: checksum(topic, &stored.payload),
-        });
+        let position = exactly_once_position(place, topic, &stored);
         if delivered.redelivered && position.is_some_and(|it| self.session.vhost().mqtt().exchanges().is_claimed(it)) {
             return Err(Outcome::Ack.into());
         }
