@@ -15,7 +15,7 @@ const HOUR_MS: i32 = 3_600_000;
 /// The error of a wrong clock. It exceeds every duration of the fixture.
 pub(crate) const DAY_SECONDS: i64 = 86_400;
 /// Longer than the 10 seconds after which a node follows a step of the majority.
-const LASTING_STEP_MS: i32 = 12_000;
+const LASTING_STEP_MS: i32 = 13_000;
 /// The queues of the fixture that have one message each.
 const QUEUES: [&str; 3] = ["queue-ttl", "message-ttl", "expires"];
 
