@@ -251,6 +251,12 @@ fn check(copy: &LocalCopy, running: &[RunningNode]) -> anyhow::Result<()> {
         "no recovery is needed: this node and the running members are a majority. Start this node, and remove lost members with \
          `warrenmq ctl forget_cluster_node`"
     );
+    // The running nodes serve the shards that this node lacks, and the recovery would remove those nodes.
+    ensure!(
+        copy.missing_queues.is_none() || !copy.groups.first().is_some_and(has_majority),
+        "this node and the running members are a majority of the metadata voters, so only some shards need a recovery. Start this \
+         node, and run `rabbitmq-queues recover_shard` for each shard that `problems` lists"
+    );
     Ok(())
 }
 
@@ -317,6 +323,28 @@ mod tests {
     use cluster::{Configuration, MemberId};
 
     use super::*;
+
+    #[test]
+    fn a_lost_shard_does_not_justify_the_removal_of_a_working_majority() {
+        let ids = [1, 2, 3, 4, 5].map(|raw| MemberId::from_raw(raw).expect("it is not zero"));
+        let group = |voters: &[MemberId]| GroupCopy {
+            configuration: Configuration::of_voters(voters.iter().copied()),
+            last_index: 1,
+            last_write_ms: None,
+        };
+        let copy = LocalCopy {
+            cluster: [0; 16],
+            me: ids[0],
+            members: ids.iter().map(|&id| Member { id, name: id.to_string(), address: String::new() }).collect(),
+            groups: vec![group(&ids), group(&ids[..3]), group(&[])],
+            missing_queues: Some(Vec::new()),
+        };
+        let running =
+            [ids[3], ids[4]].map(|id| RunningNode { id, name: id.to_string(), has_data: true, unlisted: Vec::new() });
+        let refusal = check(&copy, &running).expect_err("the metadata has a majority").to_string();
+        assert!(refusal.contains("recover_shard"), "{refusal}");
+        assert!(check(&copy, &running[..1]).is_ok());
+    }
 
     #[test]
     fn a_partial_node_list_does_not_account_for_members_without_an_address() {
