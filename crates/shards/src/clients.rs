@@ -8,7 +8,7 @@ use crate::connections::{Disk, ShardConnections};
 use crate::forwarder::{Forwarder, Transport};
 
 const SHARD_RECOVERED: &str =
-    "a queue with unacknowledged messages of this connection was recovered from the loss of its replicas";
+    "a queue or stream that this connection consumes from was recovered from the loss of its replicas";
 
 /// The shard's task owns it, so it outlives a replica.
 pub(crate) struct Clients {
@@ -40,7 +40,7 @@ impl Clients {
     }
 
     /// Closes the connections that have deliveries from before a recovery of the shard. A recovered queue can give their sequence
-    /// numbers to new messages, which a late acknowledgement would remove.
+    /// numbers to new messages, which a late acknowledgement would remove. A stream consumer would skip the reused offsets.
     pub(crate) fn drop_deliveries_of_earlier_epoch(&mut self) {
         let epoch = cluster::epoch_of(self.term);
         if std::mem::replace(&mut self.epoch, epoch) != epoch {

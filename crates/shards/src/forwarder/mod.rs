@@ -365,9 +365,10 @@ impl Forwarder {
     }
 
     /// Forgets the consumers of all connections that have unacknowledged deliveries or pending settlements, and drops those settlements.
-    /// Returns the connections, which the caller must close.
+    /// Returns the connections, which the caller must close. A stream consumer always counts, because its position can be beyond the
+    /// end of the recovered stream.
     pub(crate) fn drop_deliveries(&mut self) -> BTreeSet<u64> {
-        let holders = self.held.iter().filter(|(_, held)| !held.sequences.is_empty());
+        let holders = self.held.iter().filter(|((_, queue), held)| queue.is_stream() || !held.sequences.is_empty());
         let mut connections: BTreeSet<u64> = holders.map(|((consumer, _), _)| consumer.connection).collect();
         let is_settlement = |op: &Op| matches!(op, Op::Settle { .. } | Op::Annotate { .. });
         for pending in self.pending.iter_mut().filter(|pending| pending.batch.ops.iter().any(is_settlement)) {

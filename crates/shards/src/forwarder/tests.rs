@@ -85,6 +85,16 @@ fn rule_1_pending_requests_are_resent_without_requeues() {
 }
 
 #[test]
+fn a_recovery_closes_the_connection_of_an_idle_stream_consumer() {
+    let mut it = Fixture::new();
+    assert!(it.forwarder.drop_deliveries().is_empty(), "an idle consumer of a queue continues");
+    let (queue, consumer) = (QueueId(2).of_stream(), ConsumerId { local: 2, ..CONSUMER });
+    it.submit([Op::Attach { queue, consumer, spec: ConsumerSpec::default(), token: Some(TOKEN) }]);
+    it.receive([Event::Reply { token: TOKEN, reply: Reply::Attached { arrival: 1 } }, done(2)]);
+    assert_eq!(it.forwarder.drop_deliveries(), BTreeSet::from([CONNECTION]));
+}
+
+#[test]
 fn rule_1_a_requeue_that_no_leader_has_seen_is_sent() {
     let mut it = Fixture::new();
     it.receive([delivery(1)]);
