@@ -62,6 +62,7 @@ impl Admin {
         }
         let founder = survivor.map_or(self.node.peers().me(), |(member, _)| member);
         let record = self.audit("shard.recover", "", &shard.to_string()).with("founder", self.name_of(founder));
+        self.invalidate_restore_progress(shard).await?;
         self.change_placement(request_recovery(shard, Some(Recovery { epoch, founder }))).await?;
         record.succeeded();
         let deadline = Instant::now() + LEADER_TIMEOUT;

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
 use amq_protocol::types::FieldTable;
+use serde_json::Value;
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::disk::SmallDisk;
 use warrenmq_tests::methods::{table, text};
@@ -122,6 +123,38 @@ fn a_restore_does_not_resume_at_a_position_from_before_a_recovery() {
     assert!(error.contains("an unknown part") && error.contains("Use --if-exists replace or append,"), "{error}");
     succeeds(restore(survivor, &path, &["--if-exists", "replace"]));
     assert_holds(survivor, "q", 0..300, BYTES);
+}
+
+#[test]
+fn a_restore_does_not_resume_at_a_position_from_before_the_recovery_of_a_shard() {
+    let (source, path) = node_with("", 300);
+    succeeds(backup(&source, &path, &[]));
+    let config = "cluster.replication_factor = 3\ncluster.shards = 12\n".to_owned();
+    let mut cluster = Cluster::start_many(&vec![config; 5], |_| ());
+    let shards = |node: &Node| -> Vec<Value> {
+        serde_json::from_str(&node.ctl_ok(&["list_shards", "--formatter", "json"])).expect("JSON")
+    };
+    let is_placed = |shard: &Value| {
+        let has_three_voters = shard["voters"].as_array().is_some_and(|voters| voters.len() == 3);
+        has_three_voters && shard["voters"] == shard["replicas"] && shard["replicas"] == shard["target"]
+    };
+    eventually("the shards are placed", || shards(cluster.node(0)).iter().all(is_placed));
+    eventually("all nodes have their data", || cluster.status(0).matches("has all data").count() == 5);
+    interrupt_restore(cluster.node(0), &path, &[]);
+    eventually("the position is recorded", || restore(cluster.node(0), &path, &["--dry-run"]).status.success());
+    let mut found = None;
+    eventually("the queue's shard is listed", || {
+        found = shards(cluster.node(0)).into_iter().find(|shard| shard["queues"] == 1);
+        found.is_some()
+    });
+    let shard = found.expect("it is listed");
+    let voter = |at: usize| usize::from(shard["voters"][at].as_str().expect("a name").as_bytes()[0] - b'a');
+    (1..3).for_each(|at| cluster.kill(voter(at)));
+    let (survivor, number) = (cluster.node(voter(0)), shard["shard"].to_string());
+    let recover_shard = || survivor.ctl(&["recover_shard", number.as_str(), "--accept-loss"]);
+    eventually("the shard is recovered", || recover_shard().status.success());
+    let error = fails(restore(survivor, &path, &["--if-exists", "skip"]));
+    assert!(error.contains("an unknown part"), "{error}");
 }
 
 /// Makes a running node the only member of its cluster.

@@ -14,9 +14,10 @@ use queue::QueueId;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
+use topology::ShardId;
 
 use super::TURN_TIMEOUT;
-use crate::Admin;
+use crate::{Admin, AdminError};
 
 /// The queues in one parameter. Each takes about 100 bytes, and a metadata change has at most 1 MiB.
 const QUEUES_PER_PARAMETER: usize = 5000;
@@ -31,7 +32,7 @@ pub(super) const NOTHING_MISSING: u64 = u64::MAX;
 pub(super) struct Progress {
     /// Identifies the backup.
     pub(super) backup: String,
-    /// The first sequence number of the backup that the queue lacks. `None`: unknown, because messages were in flight or the cluster was recovered.
+    /// The first sequence number of the backup that the queue lacks. `None`: unknown, because messages were in flight, or after a recovery.
     pub(super) next: Option<u64>,
     /// The restore has replaced the queue's earlier messages, so repeating it must not do that again.
     pub(super) is_replace: bool,
@@ -138,6 +139,21 @@ impl Admin {
         self.restoring_node().is_some()
             || self.nodes_with_pending_definitions().next().is_some()
             || self.incompletely_restored().next().is_some()
+    }
+
+    /// Marks the positions of an interrupted restore in a shard as unknown. A recovered shard can lack the messages before them.
+    pub(crate) async fn invalidate_restore_progress(&mut self, shard: ShardId) -> Result<(), AdminError> {
+        for (name, value) in self.restore_parameters(RESTORE_PROGRESS_PREFIX) {
+            let Ok(mut queues) = serde_json::from_value::<Incomplete>(value) else { continue };
+            for (id, progress) in &mut queues {
+                let record = self.node.directory().queue_record(QueueId(*id));
+                if record.is_some_and(|record| record.location.shard() == Some(shard)) {
+                    progress.next = progress.next.filter(|next| *next == NOTHING_MISSING);
+                }
+            }
+            self.link.change(change(&name, Some(json!(queues)))).await?;
+        }
+        Ok(())
     }
 
     /// Replaces the record of incomplete queues.
