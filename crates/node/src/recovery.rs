@@ -17,7 +17,7 @@ use storage::{DiskFs, GroupId, Index, Log, Snapshots, StorageError};
 
 use crate::metadata_task::state::{salvaged_nodes, stored_nodes};
 use crate::metadata_task::stored_queues::StoredQueues;
-use crate::placement::NodeFlag;
+use crate::placement::{NodeFlag, StoredPlacement};
 use crate::start::log_options;
 use crate::{Node, Settings};
 
@@ -188,7 +188,9 @@ impl Node {
         // The log can contain the removal of this node, for example after an interrupted reset.
         let addition = ClusterOp::AddNode { member: self.peers().me().raw(), node: self.peers().own_record() };
         let promotion = self.is_standby().then(|| NodeFlag::Standby.set(self.peers().me(), false).into());
-        for op in removals.chain([addition]).map(metadata::Op::from).chain(promotion) {
+        // A shard would wait forever for the former members in its record to become voters.
+        let records = StoredPlacement::read(self.directory()).clear_node_lists().into_iter().map(metadata::Op::from);
+        for op in removals.chain([addition]).map(metadata::Op::from).chain(promotion).chain(records) {
             let change = Change { vhost: "".into(), op };
             self.metadata().send(MetadataInput::Change { change, reply_to: None });
         }

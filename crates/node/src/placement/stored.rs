@@ -97,6 +97,14 @@ impl StoredPlacement {
         self.shards.keys().next_back().and_then(|group| group_shard(*group)).map_or(0, |shard| shard.0 + 1)
     }
 
+    /// The changes that remove all nodes from the records. Each record keeps its epoch.
+    pub(crate) fn clear_node_lists(&self) -> Vec<AdminOp> {
+        let clear = |(group, record): (&GroupId, &ShardRecord)| {
+            Some(set_record(group_shard(*group)?, &ShardRecord { epoch: record.epoch, ..ShardRecord::default() }))
+        };
+        self.shards.iter().filter_map(clear).collect()
+    }
+
     /// The members that could receive replicas when the current targets were chosen.
     pub(crate) fn planned_nodes(&self) -> Vec<MemberId> {
         members(&self.plan["nodes"])
@@ -151,6 +159,14 @@ pub fn request_recovery(shard: ShardId, recovery: Option<Recovery>) -> AdminOp {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_record_without_its_nodes_keeps_the_epoch() {
+        let mut stored = StoredPlacement::default();
+        stored.add("shard-20", &json!({"epoch": 2, "replicas": [1, 2], "next": [1, 2], "target": [1, 3]})).unwrap();
+        let cleared = ShardRecord { epoch: 2, ..ShardRecord::default() };
+        assert_eq!(stored.clear_node_lists(), vec![set_record(ShardId(20), &cleared)]);
+    }
 
     #[test]
     fn the_stored_form_is_stable() {
