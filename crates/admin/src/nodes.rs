@@ -72,9 +72,10 @@ impl Admin {
     pub async fn nodes_with_progress(&mut self) -> Vec<Row> {
         let progress = self.settled_progress().await;
         let metadata_leader = self.node.groups().view(METADATA).and_then(|view| view.leader);
+        let is_rebuilding = self.has_replicas_on_removed_nodes();
         let described = |node: &ClusterNode| {
             let has_all_data = progress.has_all_data(node.member).filter(|_| node.is_running);
-            let has_all_data = has_all_data.map(|has_all| has_all && node.has_assigned_roles);
+            let has_all_data = has_all_data.map(|has_all| has_all && node.has_assigned_roles && !is_rebuilding);
             let mut described = self.node_row(node);
             described.extend(row([
                 ("leads_metadata", (node.is_running && metadata_leader == Some(node.member)).into()),
@@ -85,6 +86,13 @@ impl Admin {
             described
         };
         self.node.membership().nodes().iter().map(described).collect()
+    }
+
+    /// Whether a shard has yet to replace the replica of a removed node. Any node can receive that replica, so none has all its data.
+    fn has_replicas_on_removed_nodes(&self) -> bool {
+        let (map, members) = (self.node.membership().shard_map(), self.node.peers().members());
+        let mut records = self.node.shards().table().shard_ids().filter_map(|shard| map.partial_record(shard));
+        records.any(|record| record.replicas.iter().any(|node| !members.contains(node)))
     }
 
     /// The name of each node, and the committed log entries that it lacks, if that is known.

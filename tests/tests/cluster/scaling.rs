@@ -157,6 +157,21 @@ fn the_replicas_of_an_absent_node_are_rebuilt_and_it_gets_some_back() {
 }
 
 #[test]
+fn a_node_with_a_new_disk_has_all_data_only_when_the_lost_replicas_are_rebuilt() {
+    let mut cluster = start(4, FACTOR_3);
+    await_placement(cluster.node(0), "abcd", 3);
+    cluster.lose_disk(1);
+    cluster.start_one(1);
+    let is_complete = |line: &str| line.starts_with("b:") && line.ends_with("has all data");
+    eventually("b has all data", || cluster.status(1).lines().any(is_complete));
+    for shard in shards(cluster.node(1)) {
+        // A removed member is listed with its ID.
+        let is_member = |name: &Value| name.as_str().is_some_and(|name| name.len() == 1);
+        assert!(shard["replicas"].as_array().expect("a list").iter().all(is_member), "{shard}");
+    }
+}
+
+#[test]
 fn a_lost_shard_stays_local_and_its_former_replicas_are_fenced_after_its_recovery() {
     let mut cluster = start(5, FACTOR_3);
     let placed = await_placement(cluster.node(0), "abcde", 3);
