@@ -298,7 +298,8 @@ fn blocked_shovels_between_amqp10_endpoints_keep_no_message_in_memory() {
 fn blocked_amqp10_shovels_keep_only_small_buffers() {
     const SHOVELS: u64 = 24;
     const MESSAGES: u64 = 25;
-    const MAX_BYTES_PER_SHOVEL: u64 = 700_000;
+    // A shovel and its two connections take about 900 KB, or 1.6 MB if they keep their large buffers.
+    const MAX_BYTES_PER_SHOVEL: u64 = 1_200_000;
     let node = Node::start_with(NO_CACHE);
     let uri = format!("amqp://guest:guest@{}", node.addr());
     (0..SHOVELS).for_each(|number| fill(&node, &format!("jobs-{number}"), true, (MESSAGES, 100_000)));

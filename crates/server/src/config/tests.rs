@@ -397,6 +397,11 @@ fn example_file_has_known_keys_alone_and_the_defaults_it_claims() {
         "consumer_timeout",
         "default_queue_type",
         "quorum_queue.",
+        // Without these keys, the values depend on the cluster's size and history.
+        "cluster.replication_factor",
+        "cluster.shards",
+        "cluster.replace_after",
+        "queue_leader_locator",
         "node_tags",
         "stream.listeners",
         "cluster.listen",
