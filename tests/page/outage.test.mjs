@@ -101,15 +101,16 @@ test('an_unavailable_queue_is_neither_empty_nor_idle', async () => {
   await page.click('Cancel');
 });
 
-test('the_cluster_page_lists_nodes_with_leaders_and_lag', async () => {
+test('the_cluster_page_lists_nodes_with_their_lag_and_the_shards', async () => {
   await page.go('#/cluster-name');
   await page.sees('serves this page', 'tbody');
   const rows = await page.tab.$$eval('tbody tr', (all) => all.map((row) => [...row.children].slice(0, 5).map((cell) => cell.textContent)));
-  assert.deepEqual(rows, [
+  assert.deepEqual(rows.slice(0, 3), [
     ['a@host', 'running', 'up to date', '0', '17'],
     ['b@host', 'running', 'catching up', '420', '0'],
     ['c@host', 'not running', 'unknown', 'unknown', '0'],
   ]);
+  assert.deepEqual(rows[3].slice(0, 2), ['0', 'in place']);
 });
 
 test('the_banner_disappears_when_the_majority_returns', async () => {
