@@ -28,6 +28,7 @@ mod error;
 mod files;
 mod filter;
 mod index;
+mod open_files;
 mod reader;
 mod record;
 mod repair;

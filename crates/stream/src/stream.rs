@@ -12,6 +12,7 @@ use storage::File;
 use crate::chunk::{ChunkBuilder, Header};
 use crate::files::{Files, Name};
 use crate::index::{EVERY_BYTES, Place};
+use crate::open_files::EarlySync;
 use crate::record::Record;
 use crate::repair::Repairs;
 use crate::segment::{FIRST_CHUNK, LastChunk, MAGIC, Segment};
@@ -74,7 +75,7 @@ pub struct Stream {
     pub(crate) view: Mutex<View>,
     pub(crate) tracking: Mutex<Tracking>,
     /// Held during a sync. A concurrent sync would find no unsynced files, and return before the data is durable.
-    syncing: Mutex<()>,
+    pub(crate) syncing: Mutex<EarlySync>,
 }
 
 impl std::fmt::Debug for Stream {
@@ -91,9 +92,11 @@ pub(crate) struct Writer {
     pub(crate) places: u64,
     pub(crate) indexed_at: u64,
     /// Written since the last sync.
-    unsynced: Vec<(Name, Arc<dyn File>)>,
+    pub(crate) unsynced: Vec<(Name, Arc<dyn File>)>,
     /// What the disk did not take yet, the oldest first.
     pub(crate) unwritten: VecDeque<Unwritten>,
+    /// The last attempt to write the chunks in `unwritten` found no free file descriptor.
+    pub(crate) lacks_descriptor: bool,
     /// The offsets at which the previous run began segments, ascending. The log is replayed before the stream's settings are known, and
     /// must produce the same segments.
     pub(crate) replayed_starts: Vec<u64>,
@@ -375,12 +378,15 @@ impl Stream {
     /// # Errors
     /// The disk. What it has is unknown then.
     pub(crate) fn sync(&self) -> io::Result<bool> {
-        let _exclusive = self.syncing.lock();
+        let mut early_sync = self.syncing.lock();
+        if *early_sync == EarlySync::Failed {
+            return Err(io::Error::other("an earlier sync has failed"));
+        }
         let mut unsynced = self.writer.lock().take_unsynced();
         unsynced.extend(self.staged.lock().iter_mut().flat_map(|staged| staged.writer.take_unsynced()));
         unsynced.iter().try_for_each(|(_, file)| file.sync())?;
         self.record_start(self.staged.lock().as_ref());
-        Ok(!unsynced.is_empty())
+        Ok(std::mem::take(&mut *early_sync) == EarlySync::Done || !unsynced.is_empty())
     }
 }
 

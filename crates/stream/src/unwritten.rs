@@ -23,8 +23,11 @@ pub(crate) struct Unwritten {
 
 /// Whether an error passes, and says nothing of what the disk has.
 fn is_shortage(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
-        || matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) || is_descriptor_shortage(error)
+}
+
+fn is_descriptor_shortage(error: &io::Error) -> bool {
+    matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
 }
 
 impl Stream {
@@ -68,9 +71,11 @@ impl Stream {
     /// The disk has failed.
     pub fn write_unwritten(&self) -> io::Result<()> {
         let mut writer = self.writer.lock();
+        writer.lacks_descriptor = false;
         while let Some(first) = writer.unwritten.pop_front() {
             if let Err(error) = self.write(&mut writer, &first) {
                 writer.unwritten.push_front(first);
+                writer.lacks_descriptor = is_descriptor_shortage(&error);
                 return if is_shortage(&error) { Ok(()) } else { Err(error) };
             }
             self.unwritten_bytes.fetch_sub(first.chunk.data_bytes, Ordering::Relaxed);

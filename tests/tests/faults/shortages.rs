@@ -7,7 +7,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use amq_protocol::protocol::{AMQPClass, BasicProperties, basic, confirm, connection};
-use warrenmq_tests::methods::{ack, consume, publish, qos, queue_declare};
+use amq_protocol::types::AMQPValue;
+use warrenmq_tests::methods::{ack, consume, publish, qos, queue_bind, queue_declare, table, text};
 use warrenmq_tests::power::{Failure, environment, shim};
 use warrenmq_tests::wire::Payload;
 use warrenmq_tests::{Node, Setup, Wire, With, eventually};
@@ -199,6 +200,29 @@ fn clients_cannot_take_the_descriptors_that_the_log_needs() {
     c.all_confirmed(1..=1000);
     drop(others);
     eventually("others to be let in again", || Wire::try_open(node.addr()).is_some());
+}
+
+#[test]
+fn streams_close_their_files_when_descriptors_run_out() {
+    const LIMIT: u64 = 120;
+    // Each segment has two files. A stream begins a segment for each message.
+    for (streams, messages) in [(1, LIMIT), (LIMIT / 2 + 20, 3)] {
+        let node = Node::start_as(Setup { open_files: Some(LIMIT), ..Setup::config("") });
+        let mut c = Wire::open(&node);
+        for name in (0..streams).map(|number| format!("s{number}")) {
+            let arguments = table([
+                ("x-queue-type", text("stream")),
+                ("x-stream-max-segment-size-bytes", AMQPValue::LongInt(1000)),
+            ]);
+            c.call(queue_declare(&name).with(|m| (m.durable, m.arguments) = (true, arguments)));
+            c.call(queue_bind(&name, "amq.fanout", ""));
+        }
+        c.call(confirm::Select::default());
+        for number in 1..=messages {
+            c.publish_with(publish("amq.fanout", ""), BasicProperties::default(), "x".repeat(2000));
+            is_confirmed(&mut c, number);
+        }
+    }
 }
 
 #[test]

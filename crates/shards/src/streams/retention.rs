@@ -12,7 +12,7 @@ use crate::lease_check::LeaseCheck;
 /// How often retention is applied. A new segment also triggers it.
 const RETENTION_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Deletes expired segments, and writes the chunks that waited for disk space. Runs for as long as the node does.
+/// Deletes expired segments, closes excess files, and writes the chunks that had to wait. Runs for as long as the node does.
 pub async fn keep_streams(context: Arc<ShardContext>) {
     let store = context.store();
     let mut lease = LeaseCheck::default();
@@ -22,13 +22,14 @@ pub async fn keep_streams(context: Arc<ShardContext>) {
             let Settings { max_bytes, max_age_ms, .. } = stream.settings();
             max_bytes.is_some() || max_age_ms.is_some()
         };
-        let mut bounded: Vec<_> = store.streams().all().into_iter().filter(is_bounded).collect();
+        let streams = store.streams().all();
+        if streams.is_empty() {
+            continue;
+        }
+        let mut bounded: Vec<_> = streams.into_iter().filter(is_bounded).collect();
         // Not even a full disk justifies deleting messages under a limit that may have been raised.
         if !bounded.is_empty() && !knows_policies(&context, &mut lease).await {
             bounded.clear();
-        }
-        if bounded.is_empty() && !store.streams().has_unwritten() {
-            continue;
         }
         let context = Arc::clone(&context);
         blocking(move || {
@@ -41,8 +42,13 @@ pub async fn keep_streams(context: Arc<ShardContext>) {
                     }
                 }
             }
+            if let Err(error) = context.store().streams().close_excess_files() {
+                context.failure().give_up(&format!("cannot write stream messages to disk: {error}"));
+                return;
+            }
             write_unwritten(&context);
-}).await;
+        })
+        .await;
     }
 }
 

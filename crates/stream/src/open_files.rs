@@ -1,0 +1,58 @@
+//! Limits the file descriptors of streams.
+//!
+//! A written file stays open until it is synced, which normally happens before a snapshot. A shard stores no snapshot while one of its
+//! streams waits for a descriptor, so that wait must not depend on a snapshot.
+
+use std::io;
+
+use crate::stream::Stream;
+use crate::streams::Streams;
+
+/// A stream with more unsynced files is synced early. A segment has two files, so only small segments reach this limit.
+const MAX_UNSYNCED_FILES: usize = 64;
+
+/// The result of the early syncs of a stream since its last regular sync.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum EarlySync {
+    #[default]
+    None,
+    /// The contents of the files are durable. Their directory still needs a sync.
+    Done,
+    /// The files may be incomplete, so no later sync may succeed.
+    Failed,
+}
+
+impl Streams {
+    /// Syncs and closes the files of streams that have many open. If a stream waits for a descriptor, it does so for all streams.
+    ///
+    /// # Errors
+    /// A sync has failed. The node has to replay its log.
+    pub fn close_excess_files(&self) -> io::Result<()> {
+        let streams = self.all();
+        let is_exhausted = self.has_unwritten() && streams.iter().any(|it| it.writer.lock().lacks_descriptor);
+        for stream in streams {
+            if is_exhausted || stream.writer.lock().unsynced.len() > MAX_UNSYNCED_FILES {
+                stream.close_files()?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Stream {
+    fn close_files(&self) -> io::Result<()> {
+        let mut early_sync = self.syncing.lock();
+        let unsynced = {
+            let mut writer = self.writer.lock();
+            writer.active = None;
+            std::mem::take(&mut writer.unsynced)
+        };
+        for (_, file) in unsynced {
+            file.sync().inspect_err(|_| *early_sync = EarlySync::Failed)?;
+            if *early_sync == EarlySync::None {
+                *early_sync = EarlySync::Done;
+            }
+        }
+        Ok(())
+    }
+}
