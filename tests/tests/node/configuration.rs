@@ -209,3 +209,19 @@ fn a_new_node_with_an_error_in_the_file_of_a_config_argument_fails_on_every_star
         assert!(refusal.reason().contains("absent.json"), "{refusal:?}");
     }
 }
+
+#[test]
+fn a_list_in_the_main_file_replaces_that_of_a_config_argument() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let file = directory.path().join("extra.config");
+    let argument = format!("-config {}", file.display());
+    let variables = [("RABBITMQ_SERVER_START_ARGS", &*argument), ("RABBITMQ_ENABLED_PLUGINS", "rabbitmq_mqtt")];
+    let occupied = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let port = occupied.local_addr().expect("it is bound").port();
+    for list in [format!(r#"[{{"127.0.0.1", {port}}}]"#), "[]".to_owned()] {
+        std::fs::write(&file, format!("[{{rabbitmq_mqtt, [{{tcp_listeners, {list}}}]}}].")).expect("written");
+        let setup = Setup::config("mqtt.listeners.tcp.default = 127.0.0.1:0\n");
+        let listeners = Node::start_as(with_environment(setup, &variables)).ctl_ok(&["listeners"]);
+        assert_eq!(listeners.matches("protocol: mqtt").count(), 1, "{listeners}");
+    }
+}

@@ -176,6 +176,10 @@ pub(super) fn apply(
         warnings.push(ConfigError::new(place.clone(), text));
     }
     for (key, value) in lines {
+        let is_replaced = |list: &[String]| draft.file_keys.iter().any(|file_key| file_key.starts_with(list));
+        if draft.is_in_config_argument && list_of(&key).is_some_and(is_replaced) {
+            continue;
+        }
         let entry = Entry { place: place.clone(), key, value, cut: false };
         if entry.value == UNSUPPORTED_TERM {
             let (key, words) = (entry.key_text(), entry.key.iter().map(String::as_str).collect::<Vec<_>>());
@@ -196,6 +200,15 @@ pub(super) fn apply(
         warnings.extend(warning.map(|warning| ConfigError::new(place.clone(), warning)));
     }
     Ok(())
+}
+
+/// The key of the list that a line belongs to, if the line is a numbered item or an empty list of listeners.
+fn list_of(key: &[String]) -> Option<&[String]> {
+    match key {
+        [list @ .., number] if !list.is_empty() && number.parse::<usize>().is_ok() => Some(list),
+        [.., word, kind] if word == "listeners" && (kind == "tcp" || kind == "ssl") => Some(key),
+        _ => None,
+    }
 }
 
 /// The keys of the lists in a file. Each replaces the whole list of `rabbitmq.conf`, whatever names its items have there.

@@ -100,9 +100,11 @@ fn apply_config_file(name: &str, place: &Place, draft: &mut Draft, warnings: &mu
         return;
     };
     let data_dir = draft.config.data_dir.clone();
+    draft.is_in_config_argument = true;
     if let Err(error) = advanced::apply_file(&path, &terms, draft, warnings) {
         draft.config_argument_error.get_or_insert(error);
     }
+    draft.is_in_config_argument = false;
     // An upgraded node would otherwise start with an empty directory.
     if std::mem::replace(&mut draft.config.data_dir, data_dir) != draft.config.data_dir {
         let text = "data_dir has no effect in the file of a -config argument: set it in rabbitmq.conf";

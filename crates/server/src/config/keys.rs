@@ -170,6 +170,10 @@ pub(super) struct Draft {
     pub ignores_config_argument: bool,
     /// The first error in those files.
     pub config_argument_error: Option<ConfigError>,
+    /// One of those files is being applied.
+    pub is_in_config_argument: bool,
+    /// The keys and lists that the other configuration files set. They replace the lists of a `-config` file.
+    pub file_keys: Vec<Vec<String>>,
     /// How the others are found.
     pub discovery: Discovery,
     /// RabbitMQ's settings for inter-node connections.

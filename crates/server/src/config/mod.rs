@@ -166,9 +166,11 @@ fn read(args: &ServerArgs, environment: &Environment) -> Result<(Loaded, Option<
             refused.get_or_insert(error);
         }
     };
+    let sources::Sources { files, mut entries, terms, warnings: missing, .. } = sources::gather(args, environment)?;
+    let replaced: Vec<_> = terms.iter().flat_map(|(_, terms)| advanced::lists(terms)).collect();
+    draft.file_keys = entries.iter().map(|entry| &entry.key).chain(&replaced).cloned().collect();
     note(environment.apply_before_files(&mut draft, &mut warnings));
     note(draft.config_argument_error.take().map_or(Ok(()), Err));
-    let sources::Sources { files, mut entries, terms, warnings: missing, .. } = sources::gather(args, environment)?;
     warnings.extend(missing);
     for list in keys::LISTS {
         let words: Vec<&str> = list.split('.').collect();
@@ -181,7 +183,6 @@ fn read(args: &ServerArgs, environment: &Environment) -> Result<(Loaded, Option<
         }
     }
     let values = entries.iter().map(|entry| (entry.key_text(), entry.value.clone())).collect();
-    let replaced: Vec<_> = terms.iter().flat_map(|(_, terms)| advanced::lists(terms)).collect();
     entries.retain(|entry| !replaced.iter().any(|list| entry.key.starts_with(list)));
     for entry in &mut entries {
         let applied = references::resolve(entry, &values, &|name| environment.variable(name));
