@@ -225,3 +225,17 @@ fn a_list_in_the_main_file_replaces_that_of_a_config_argument() {
         assert_eq!(listeners.matches("protocol: mqtt").count(), 1, "{listeners}");
     }
 }
+
+#[test]
+fn the_log_and_a_reload_name_the_file_of_a_config_argument() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let file = directory.path().join("extra.config");
+    std::fs::write(&file, "[{rabbit, [{heartbeat, 7}]}].").expect("written");
+    let argument = format!("-config {}", file.display());
+    let node = Node::start_as(with_environment(Setup::config(""), &[("RABBITMQ_SERVER_START_ARGS", &argument)]));
+    let line = format!("loaded configuration from {}", file.display());
+    warrenmq_tests::eventually("the log names the file", || node.log().contains(&line));
+    std::fs::write(&file, "[{rabbit, [{heartbeat, 8}]}].").expect("written");
+    let report = node.ctl_ok(&["reload_config"]);
+    assert!(report.contains(&format!("Restart required: {}", file.display())), "{report}");
+}

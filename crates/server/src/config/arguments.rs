@@ -108,8 +108,9 @@ fn apply_config_file(name: &str, place: &Place, draft: &mut Draft, warnings: &mu
     // An upgraded node would otherwise start with an empty directory.
     if std::mem::replace(&mut draft.config.data_dir, data_dir) != draft.config.data_dir {
         let text = "data_dir has no effect in the file of a -config argument: set it in rabbitmq.conf";
-        warnings.push(ConfigError::new(Place::File(path), text));
+        warnings.push(ConfigError::new(Place::File(path.clone()), text));
     }
+    draft.config_argument_files.push((path, terms));
 }
 
 /// Whether another argument begins: a number may have a sign, too.

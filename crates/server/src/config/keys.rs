@@ -30,6 +30,7 @@ use super::settings::{
 };
 use super::sign_in::SignInDraft;
 use super::stream::StreamDraft;
+use super::terms::Term;
 use super::tls::TlsDraft;
 use super::value::{ListenAddress, at_most, boolean, frame_size, integer, parse_peer, ratio, size};
 use super::vhost_defaults::Defaults;
@@ -168,6 +169,8 @@ pub(super) struct Draft {
     pub disables_collector: bool,
     /// The files of `-config` arguments do not apply.
     pub ignores_config_argument: bool,
+    /// The paths and contents of those files.
+    pub config_argument_files: Vec<(PathBuf, Term)>,
     /// The first error in those files.
     pub config_argument_error: Option<ConfigError>,
     /// One of those files is being applied.

@@ -172,6 +172,8 @@ fn read(args: &ServerArgs, environment: &Environment) -> Result<(Loaded, Option<
     note(environment.apply_before_files(&mut draft, &mut warnings));
     note(draft.config_argument_error.take().map_or(Ok(()), Err));
     warnings.extend(missing);
+    let mut argument_files = std::mem::take(&mut draft.config_argument_files);
+    argument_files.retain(|(path, _)| !files.contains(path));
     for list in keys::LISTS {
         let words: Vec<&str> = list.split('.').collect();
         // What files say of it replaces what the arguments for Erlang do, as a whole.
@@ -257,7 +259,9 @@ fn read(args: &ServerArgs, environment: &Environment) -> Result<(Loaded, Option<
         refused.get_or_insert(ConfigError::new(place, format!("{written}: {cure}")));
     }
     let of_keys = entries.iter().map(|entry| (entry.key_text(), entry.value.clone()));
-    let of_terms = terms.iter().map(|(path, terms)| (path.display().to_string(), format!("{terms:?}")));
+    let of_terms =
+        argument_files.iter().chain(&terms).map(|(path, terms)| (path.display().to_string(), format!("{terms:?}")));
+    let files = argument_files.iter().map(|(path, _)| path.clone()).chain(files).collect();
     Ok((Loaded { config, files, warnings, values: of_keys.chain(of_terms).collect() }, refused))
 }
 
