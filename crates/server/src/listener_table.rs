@@ -291,7 +291,15 @@ impl Row {
     fn at(&self, plain: &[ListenAddress], encrypted: &[ListenAddress], tls: Option<&Arc<TlsAcceptor>>) -> Vec<Self> {
         let with_tls = |&address| Some(Self { address, tls: Some(tls?.clone()), is_optional: false, ..self.clone() });
         let plain = plain.iter().map(|&address| Self { address, ..self.clone() });
-        plain.chain(encrypted.iter().filter_map(with_tls)).collect()
+        let mut rows: Vec<Self> = Vec::new();
+        for row in plain.chain(encrypted.iter().filter_map(with_tls)) {
+            // An Erlang argument and a file can name the same listener.
+            let is_same = |other: &Self| other.address == row.address && other.tls.is_some() == row.tls.is_some();
+            if row.address.port() == 0 || !rows.iter().any(is_same) {
+                rows.push(row);
+            }
+        }
+        rows
     }
 
     /// Turns a socket error into a startup error, or into a warning if the listener is optional.
@@ -308,5 +316,18 @@ impl Row {
             Err(error) if self.kind == AMQP => Err(cannot_listen(key, address, &error)),
             Err(error) => Err(cannot_listen_for(label, key, address, &error)),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_repeated_address_has_one_row_unless_the_system_chooses_its_port() {
+        let listeners = [5672, 5672, 0, 0].map(ListenAddress::Any).to_vec();
+        let rows = of(&Config { listeners, ..Config::default() }).expect("valid");
+        let ports: Vec<u16> = rows.iter().filter(|row| row.kind == AMQP).map(|row| row.address.port()).collect();
+        assert_eq!(ports, [5672, 0, 0]);
     }
 }
