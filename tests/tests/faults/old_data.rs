@@ -528,3 +528,21 @@ fn unfinished_qos_2_exchanges_and_the_users_of_sessions_are_restored() {
         assert_eq!((assigned.text(), assigned.dup), (format!("shared/{name} job"), true));
     }
 }
+
+/// The node has applied the file of a `-config` argument, and has one confirmed message.
+#[test]
+fn a_node_that_has_applied_a_config_argument_still_requires_its_file() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let (data, file) = (directory.path().join("data"), directory.path().join("extra.config"));
+    unpack("config-argument", "alone", &data);
+    let mut setup = Setup::on(&data);
+    setup.environment.push(("RABBITMQ_SERVER_START_ARGS".into(), format!("-config {}", file.display()).into()));
+    let Err(refusal) = Node::try_start(setup.clone()) else { panic!("the node has started without its file") };
+    assert!(refusal.reason().contains("extra.config"), "{refusal:?}");
+
+    fs::write(&file, "[].").expect("written");
+    let node = Node::start_as(setup);
+    let mut c = Wire::open(&node);
+    c.has_ready("q", 1);
+    assert_eq!(c.take_text("q").as_deref(), Some("confirmed"));
+}
