@@ -45,9 +45,10 @@ const ROUTES_DIVISOR: u64 = 16;
 const MAX_ROUTE_BYTES: u64 = 64 << 20;
 /// The most background reads for stream consumers at a time. That many keep a disk busy, and their results take about 16 MiB.
 const MAX_STREAM_READS: usize = 32;
-/// The disk must have room for this many quarters of a log file besides the stored messages: the current file, the next one, a copy for
-/// compaction, and the reserve. The log can then always continue, so dead-lettered and delayed messages reach their consumers.
-const WORKING_SPACE_QUARTERS: u64 = 13;
+/// The disk must have room for this many log files besides the stored messages. The log needs two files, a quarter for its reserve and a
+/// half for compaction. The rest is for publishes in flight. The log can then always continue, so dead-lettered and delayed messages
+/// reach their consumers.
+const WORKING_SPACE_FILES: u64 = 3;
 /// What a node tells others that it is short of; they block publishers, too.
 const MEMORY_SHORT: u8 = 1;
 const DISK_SHORT: u8 = 2;
@@ -351,7 +352,7 @@ impl Alarms {
         }
         let log = store.log().usage();
         let available = free_bytes.saturating_add(log.disk_bytes.saturating_sub(log.live_bytes));
-        available.saturating_sub(file_bytes / 4 * WORKING_SPACE_QUARTERS)
+        available.saturating_sub(file_bytes * WORKING_SPACE_FILES)
     }
 
     /// The blocks of spooled output that connections share.

@@ -25,6 +25,8 @@ const UNUSED_AFTER: Duration = Duration::from_secs(10);
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 /// The time between two searches for mostly dead segments, which cost more than other checks.
 const REWRITE_INTERVAL: Duration = Duration::from_secs(2);
+/// The compaction of a full log with little live data leaves this fraction of a log file free for snapshots.
+const COPY_MARGIN_DIVISOR: u64 = 4;
 
 /// The task.
 pub struct LogKeeper {
@@ -132,11 +134,12 @@ impl LogKeeper {
         true
     }
 
-    /// Whether the log needs its dead space to continue. Without room for a whole file, a copy could take the space of a snapshot.
+    /// Whether the log needs its dead space to continue. With less room, a copy could take the space of a snapshot.
     fn is_full_with_room_to_copy(&self) -> bool {
         let (store, file_bytes) = (self.shards.store(), u64::from(self.shards.settings().log_file_bytes));
+        let needed = || file_bytes.min(store.log().usage().live_bytes + file_bytes / COPY_MARGIN_DIVISOR);
         store.log().admission() == Admission::CriticalOnly
-            && store.fs().free_bytes(store.dir()).is_ok_and(|free| free >= file_bytes)
+            && store.fs().free_bytes(store.dir()).is_ok_and(|free| free >= needed())
     }
 
     fn rewrite(&mut self, now: Instant) -> bool {

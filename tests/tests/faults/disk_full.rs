@@ -149,6 +149,33 @@ fn dead_letters_that_fill_the_disk_reach_their_consumer() {
     eventually("the alarm clears", || node.log().contains("alarm cleared"));
 }
 
+/// The backlog leaves 3.2 log files of space, so the log alternates between two files.
+#[test]
+fn a_backlog_on_a_small_disk_does_not_block_other_queues() {
+    let Some(disk) = SmallDisk::mount(32) else { return };
+    let mut node = Node::start_as(setup(&disk, "message_log.file_size = 8MiB\ndisk_free_limit.absolute = 1MB\n"));
+    let pass_messages = |node: &Node, count: u64| {
+        let mut publisher = Publisher::with_arguments(node, "flow", table([("x-max-length", AMQPValue::LongInt(1))]));
+        while publisher.next <= count {
+            publisher.publish_until_blocked(4);
+            publisher.finish();
+        }
+    };
+    let mut parked = Publisher::new(&node, "parked");
+    parked.publish_until_blocked(200);
+    parked.finish();
+    pass_messages(&node, 600);
+    // An idle node deletes its spare file, and must be able to create it again.
+    node.kill();
+    let files = std::fs::read_dir(disk.data_dir().join("log")).expect("the log exists").flatten();
+    for spare in files.filter(|file| file.file_name().to_string_lossy().starts_with("free-")) {
+        std::fs::remove_file(spare.path()).expect("the spare file is deleted");
+    }
+    node.restart();
+    pass_messages(&node, 400);
+    assert_eq!(numbers_in(&node, "parked"), (1..=200).collect::<Vec<_>>());
+}
+
 /// A publisher of numbered messages.
 struct Publisher {
     c: Wire,

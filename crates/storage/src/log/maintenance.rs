@@ -1,7 +1,7 @@
 //! Keeping files at hand and letting go of those that are not needed: what the maintenance thread does, or the simulator
 //! between two turns.
 
-use std::ops::RangeInclusive;
+use std::{ops::RangeInclusive, sync::atomic::Ordering};
 
 use super::{
     Log, Message, State,
@@ -37,7 +37,9 @@ impl Log {
             let newest = state.files.values().next_back();
             newest.is_some_and(|file| wants_next(file.end, file.header.capacity))
         };
-        shared.pool.fill(want_free)?;
+        // The flag is read first, so that a concurrent switch counts at least once.
+        let log_files = || usize::from(shared.is_switching.load(Ordering::SeqCst)) + shared.state.read().files.len();
+        shared.pool.fill(want_free, log_files)?;
         shared.pool.trim(shared.options.free_files)
     }
 
@@ -90,7 +92,7 @@ impl Log {
 
     /// Reports whether the disk is below its free space limit. Compaction then frees all dead space, one file at a time.
     pub fn set_space_low(&self, is_low: bool) {
-        self.shared.pool.is_space_low.store(is_low, std::sync::atomic::Ordering::Relaxed);
+        self.shared.pool.is_space_low.store(is_low, Ordering::Relaxed);
     }
 
     /// Makes compaction free the dead space in the current files, even if it is below the usual threshold.

@@ -88,7 +88,7 @@ pub struct LogOptions {
     /// ([`Log::release_unused_files`], [`Log::release_free_files`]).
     pub free_files: usize,
     /// New files are made only while so much stays free for the rest of the node: for snapshots, and for a copy of what is alive in one
-    /// file, or a full log could not get rid of its oldest one.
+    /// file, or a full log could not get rid of its oldest one. A log with a single file needs half as much.
     pub min_free_bytes: u64,
     /// A turn's submissions are cut into frames of about this size, so that a frame can be checked in one piece.
     pub frame_bytes: u32,
@@ -338,6 +338,8 @@ struct Shared {
     wake_writer: Condvar,
     state: RwLock<State>,
     pool: Pool,
+    /// The writer may have taken a file from the pool that `state` does not list yet.
+    is_switching: std::sync::atomic::AtomicBool,
     cache: Mutex<ChunkCache>,
     reading: Mutex<OpenFiles>,
     read_errors: ReadErrors,

@@ -52,6 +52,9 @@ const ZEROS_PER_BYTE: u64 = 8;
 const SHRINK_STEP_BYTES: usize = 1 << 20;
 /// The pause after each step lets waiting syncs pass.
 const SHRINK_PAUSE: Duration = Duration::from_millis(1);
+/// The second file of the log leaves only this fraction of [`LogOptions::min_free_bytes`] free. The newest file is never compacted, so a
+/// log with one file cannot free any space. The fraction is enough to rewrite a segment that is half dead.
+const SECOND_FILE_DIVISOR: u64 = 2;
 /// A refused entry is submitted again within this time for as long as its group needs it.
 const RESUBMISSION_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -156,7 +159,8 @@ impl Pool {
     }
 
     /// A file for the log to go on in, made now if none is at hand; `in_haste`: all that was submitted waits for it.
-    pub(crate) fn take(&self, in_haste: bool) -> Result<FreeFile, StorageError> {
+    /// `log_files` is the number of files that the log has.
+    pub(crate) fn take(&self, in_haste: bool, log_files: usize) -> Result<FreeFile, StorageError> {
         if let Some(free) = self.pop(Kind::Free) {
             return Ok(free);
         }
@@ -164,7 +168,7 @@ impl Pool {
         let _making = self.making.lock();
         let taken = match self.pop(Kind::Free) {
             Some(free) => Ok(free),
-            None => self.make(Kind::Free),
+            None => self.make(Kind::Free, log_files),
         };
         self.is_awaited.store(false, Ordering::Relaxed);
         taken
@@ -259,8 +263,8 @@ impl Pool {
     }
 
     /// Makes the files that should be at hand, the reserve first: it gets the space of a free file if there is no other. What cannot be made
-    /// for want of space is tried again at the next call.
-    pub(crate) fn fill(&self, want_free: bool) -> Result<(), StorageError> {
+    /// for want of space is tried again at the next call. `log_files` returns the number of files that the log has or is starting.
+    pub(crate) fn fill(&self, want_free: bool, log_files: impl Fn() -> usize) -> Result<(), StorageError> {
         let _making = self.making.lock();
         loop {
             let kind = {
@@ -276,7 +280,7 @@ impl Pool {
                     return Ok(());
                 }
             };
-            match self.make(kind) {
+            match self.make(kind, log_files()) {
                 Ok(free) => self.waiting.lock().of(kind).push(free),
                 // Space would not help.
                 Err(StorageError::NoFile { .. }) => return Ok(()),
@@ -337,9 +341,12 @@ impl Pool {
         waiting.free.iter().chain(&waiting.reserve).map(|free| u64::from(free.capacity)).sum()
     }
 
-    fn make(&self, kind: Kind) -> Result<FreeFile, StorageError> {
+    fn make(&self, kind: Kind, log_files: usize) -> Result<FreeFile, StorageError> {
         let name = self.waiting.lock().name(kind);
         let (capacity, keep_free) = match kind {
+            Kind::Free if log_files == 1 => {
+                (self.options.file_bytes, self.options.min_free_bytes / SECOND_FILE_DIVISOR)
+            }
             Kind::Free => (self.options.file_bytes, self.options.min_free_bytes),
             // The log is using the space of the last reserve file that it deleted.
             Kind::Reserve if self.waiting.lock().is_space_released => {
@@ -450,12 +457,12 @@ mod tests {
         let (fs, dir, step) = (SimFs::new(1), Path::new("log"), SHRINK_STEP_BYTES as u64);
         let options = LogOptions { file_bytes: 4 * step as u32, reserve_files: 0, ..LogOptions::default() };
         let pool = Pool::open(Arc::new(fs.clone()), dir, options.clone()).unwrap();
-        pool.put_back(pool.take(false).unwrap());
+        pool.put_back(pool.take(false, 0).unwrap());
         pool.trim_unused().unwrap();
         let observer = fs.open(&dir.join("free-1")).unwrap();
         pool.trim_unused().unwrap();
         assert_eq!(observer.size().unwrap(), step, "only the last step is freed by the removal");
-        pool.take(false).unwrap().file.truncate(2 * step).unwrap();
+        pool.take(false, 0).unwrap().file.truncate(2 * step).unwrap();
         assert_eq!(Pool::open(Arc::new(fs.clone()), dir, options).unwrap().bytes(), 0);
         assert_eq!(fs.list(dir).unwrap(), []);
     }
@@ -465,7 +472,7 @@ mod tests {
         let options = LogOptions { file_bytes: 64 << 10, reserve_files: 0, ..LogOptions::default() };
         let pool = Pool::open(Arc::new(SimFs::new(1)), Path::new("log"), options).unwrap();
         let use_files = |count| {
-            let taken: Vec<_> = (0..count).map(|_| pool.take(false).unwrap()).collect();
+            let taken: Vec<_> = (0..count).map(|_| pool.take(false, 0).unwrap()).collect();
             taken.into_iter().for_each(|file| pool.put_back(file));
         };
         let free_after_trim = || {

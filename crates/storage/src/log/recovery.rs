@@ -113,6 +113,7 @@ pub(super) fn open(
         wake_writer: Condvar::new(),
         state: RwLock::new(state),
         pool,
+        is_switching: false.into(),
         cache,
         reading: Mutex::default(),
         read_errors,
@@ -571,7 +572,7 @@ impl<'a> Recovery<'a> {
             return Ok(End { file, next_frame, session });
         }
         let number = self.highest.next();
-        let free = self.pool.take(false)?;
+        let free = self.pool.take(false, self.state.files.len())?;
         let fail = |(what, error)| StorageError::io(what, log_path(self.dir, number))(error);
         let header = FileHeader {
             identity: self.identity,

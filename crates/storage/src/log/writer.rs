@@ -10,7 +10,7 @@ use std::{
     collections::BTreeMap,
     io,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -415,8 +415,10 @@ impl Writer {
         self.sync();
         self.stopped().map_or(Ok(()), Err)?;
         let frame = first_frame(&self.shared);
-        let free = self.next_file(critical, frame.bytes() + bytes)?;
-        let left = match self.begin_file(free) {
+        self.shared.is_switching.store(true, Ordering::SeqCst);
+        let begun = self.next_file(critical, frame.bytes() + bytes).map(|free| self.begin_file(free));
+        self.shared.is_switching.store(false, Ordering::SeqCst);
+        let left = match begun? {
             Ok(left) => left,
             Err((what, error)) => return Err(self.stop(what, &error)),
         };
@@ -441,7 +443,8 @@ impl Writer {
             return pool
                 .make_large(u32::try_from(needed).ok().filter(|&needed| needed <= MAX_FILE_BYTES).ok_or(too_large)?);
         }
-        let taken = pool.take(true);
+        let log_files = self.shared.state.read().files.len();
+        let taken = pool.take(true, log_files);
         if taken.as_ref().is_err_and(StorageError::is_full) {
             // It may sleep, and from now on it is to look for space again and again.
             self.shared.wake_maintenance();
