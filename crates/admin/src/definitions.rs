@@ -10,7 +10,6 @@ mod foreign;
 mod import;
 mod queue_state;
 
-pub(crate) use export::export_exact_routes;
 pub(crate) use import::{VhostDefaults, arguments as item_arguments};
 
 /// Longest document that is read, in bytes: 100,000 queues with a binding each take half of it.

@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::audit;
 
 /// Questions that wait for their answer at a time: what that takes in mailboxes is bounded by it.
-const IN_FLIGHT: usize = 4096;
+pub(crate) const IN_FLIGHT: usize = 4096;
 
 /// An answer, by the place of its question.
 enum Answer {
@@ -113,6 +113,15 @@ impl Link {
             }
         }
         results
+    }
+
+    /// Like [`Self::changes`], but a change is withdrawn instead of being resent after a leader change or a network partition. Its
+    /// result is then an error.
+    pub(crate) async fn changes_once(&self, changes: Vec<Change>) -> Vec<Result<Applied, Exception>> {
+        let mut link = Self::new(&self.node);
+        link.act_for(self.actor.clone());
+        link.handle.is_released.store(true, Ordering::SeqCst);
+        link.changes(changes).await
     }
 
     /// Asks shards, and answers in the order of the questions; `None` where a shard does not.

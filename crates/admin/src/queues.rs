@@ -405,7 +405,7 @@ impl Admin {
 
     /// Removes the record of a queue that its shard has deleted, and waits for that. The replicas request the same removal, but
     /// their requests can arrive after this node's barrier.
-    pub(crate) async fn remove_queue_record(&self, queue: QueueId) -> Result<(), AdminError> {
+    async fn remove_queue_record(&self, queue: QueueId) -> Result<(), AdminError> {
         self.node.shards().forget_queue(queue);
         Ok(self.node.wait_for_metadata().await?)
     }

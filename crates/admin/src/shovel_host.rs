@@ -307,10 +307,6 @@ impl Host for ShovelHost {
         vhost.is_some_and(|vhost| vhost.read().find_queue(queue).is_some_and(|it| it.durable && it.auto_delete))
     }
 
-    fn is_replacing_exchange(&self, vhost: &str, exchange: &str) -> bool {
-        self.0.upgrade().is_some_and(|shared| shared.node.is_replacing_exchange(vhost, exchange))
-    }
-
     fn bindings(&self, vhost: &str, exchange: &str) -> Vec<Binding> {
         let Some(vhost) = self.0.upgrade().and_then(|shared| shared.node.vhost(vhost)) else { return Vec::new() };
         let topology = vhost.read();

@@ -45,6 +45,8 @@ impl FeatureLevel {
     pub const PARTIAL_REPLICATION: Self = Self(12);
     /// The bulk close in [`queue::Op::Detach`].
     pub const BULK_CLOSE: Self = Self(13);
+    /// The metadata change that recreates a queue and keeps its bindings.
+    pub const RECREATED_QUEUES: Self = Self(14);
     /// The level of this build.
-    pub const CURRENT: Self = Self::BULK_CLOSE;
+    pub const CURRENT: Self = Self::RECREATED_QUEUES;
 }

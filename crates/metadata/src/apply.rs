@@ -87,7 +87,7 @@ pub(crate) fn apply(
             topology.delete_queue(*id);
         }
         // A node that is alone does not write these.
-        Op::Cluster(_) => {}
+        Op::Cluster(_) | Op::RecreateQueue { .. } => {}
         Op::Admin(_) => unreachable!("changes of the directory are applied to it"),
     }
     Ok(if topology.version() == before { Applied::Unchanged } else { Applied::Changed })
@@ -125,12 +125,8 @@ fn declare_exchange(
     Ok(())
 }
 
-fn declare_queue(
-    topology: &mut Topology,
-    declare: &DeclareQueue,
-    created: &mut dyn FnMut(&Arc<QueueRecord>),
-) -> Result<(), Exception> {
-    let request = QueueDeclare {
+fn durable_request(declare: &DeclareQueue) -> QueueDeclare<'_> {
+    QueueDeclare {
         name: &declare.name,
         server_named: false,
         passive: false,
@@ -139,7 +135,15 @@ fn declare_queue(
         auto_delete: declare.auto_delete,
         arguments: &declare.arguments,
         connection: NOBODY,
-    };
+    }
+}
+
+fn declare_queue(
+    topology: &mut Topology,
+    declare: &DeclareQueue,
+    created: &mut dyn FnMut(&Arc<QueueRecord>),
+) -> Result<(), Exception> {
+    let request = durable_request(declare);
     if topology.find_queue(&declare.name).is_some() {
         let declared = topology.check_declare_queue(&request)?;
         debug_assert!(matches!(declared, Declared::Existing(_)));
@@ -191,6 +195,17 @@ pub fn apply_in_cluster(
         Op::DeclareQueue(declare) => {
             let declare = DeclareQueue { id: durable_id, ..declare.clone() };
             declare_queue(topology, &declare, &mut |record| created(record, None))?;
+        }
+        Op::RecreateQueue { previous, declare } => {
+            let (location, request) = (QueueLocation::Durable(declare.shard), durable_request(declare));
+            match topology.find_queue(&declare.name).cloned() {
+                None => created(&topology.create_queue(durable_id, location, &request), None),
+                Some(record) if record.id == *previous => {
+                    created(&topology.recreate_queue(&record, durable_id, location, &request)?, None);
+                    gone.push(record);
+                }
+                Some(_) => {}
+            }
         }
         Op::DeclareDelays { shard, exchange, .. } => {
             topology.create_delays(exchange, durable_id, *shard).iter().for_each(|it| created(it, None));

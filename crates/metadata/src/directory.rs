@@ -37,7 +37,7 @@ pub const PLACEMENT: &str = "placement";
 pub const RESTORE: &str = "restore";
 /// The name prefix of the [`RESTORE`] parameter that exists while a restore runs.
 pub const RESTORE_CLAIM_PREFIX: &str = "claim/";
-/// The name prefix of the [`RESTORE`] parameters that exist while a restore deletes and declares queues.
+/// The name prefix of the [`RESTORE`] parameters that exist while a restore changes definitions.
 pub const RESTORE_DEFINITIONS_PREFIX: &str = "definitions/";
 /// The name prefix of the [`RESTORE`] parameters that record how far a restore has filled its queues.
 pub const RESTORE_PROGRESS_PREFIX: &str = "queues/";
@@ -257,16 +257,6 @@ impl Directory {
     /// Runtime parameters.
     pub fn parameters(&self) -> RwLockReadGuard<'_, Parameters> {
         self.parameters.read()
-    }
-
-    /// Whether a restore is running, or its node has failed before it ended.
-    pub fn has_restore_claim(&self) -> bool {
-        self.parameters().of_component(RESTORE).any(|(_, name, _)| name.starts_with(RESTORE_CLAIM_PREFIX))
-    }
-
-    /// Whether a running or interrupted restore has definitions that it may not have created yet.
-    pub fn has_pending_definitions(&self) -> bool {
-        self.parameters().of_component(RESTORE).any(|(_, name, _)| name.starts_with(RESTORE_DEFINITIONS_PREFIX))
     }
 
     pub(crate) fn change_parameters<R>(&self, change: impl FnOnce(&mut Parameters) -> R) -> R {

@@ -50,7 +50,7 @@ fn check_limits(change: &Change) -> Result<(), LimitError> {
             let Binding { destination, source, routing_key, .. } = binding;
             &[destination, source, routing_key]
         }
-        Op::DeclareQueue(declare) => &[&declare.name],
+        Op::DeclareQueue(declare) | Op::RecreateQueue { declare, .. } => &[&declare.name],
         Op::DeclareDelays { exchange, .. } => &[exchange],
         Op::Cluster(op) => match &**op {
             ClusterOp::DeclareExchange { name, .. } => &[name],

@@ -26,8 +26,9 @@
 //! | 7 | declare queue | id (8), shard (4), name, flags (1 auto-delete), arguments |
 //! | 8 | delete queue | id (8) |
 //! | 13 | declare the queues of a delayed exchange | id of the first (8), shard (4), name of the exchange |
+//! | 28 | recreate queue | id of the previous queue (8), then as kind 7 |
 //!
-//! Kinds 9 to 12, 14 and 15 are in [`crate::transient`], and only clusters write them; those from 16 on are in [`crate::admin_op`]; version 1 had none of
+//! Kinds 9 to 12, 14 and 15 are in [`crate::transient`], and only clusters write them; 16 to 27 are in [`crate::admin_op`]; version 1 had none of
 //! them. Kinds 32 to 45 are in [`crate::mqtt`].
 //!
 //! Names and keys have one byte of length in front. Arguments are a field table as on the wire: four bytes of length, big-endian,
@@ -52,6 +53,7 @@ pub const ENTRY_FORMAT: u8 = 2;
 pub(crate) const WITHOUT_VHOSTS: u8 = 1;
 
 const DECLARE_DELAYS: u8 = 13;
+const RECREATE_QUEUE: u8 = 28;
 
 const AUTO_DELETE: u8 = 1;
 const INTERNAL: u8 = 2;
@@ -157,6 +159,14 @@ pub enum Op {
         /// The queue.
         id: QueueId,
     },
+    /// Deletes a queue, and declares a durable one of the same name that takes over its bindings and its pause. It is a plain
+    /// declaration if the name is free, and has no effect if another queue has the name.
+    RecreateQueue {
+        /// The queue that is deleted.
+        previous: QueueId,
+        /// The new queue.
+        declare: DeclareQueue,
+    },
     /// Makes the queues in which the messages of a delayed exchange wait, unless they are there.
     DeclareDelays {
         /// The identity of the first one. Given when the change is written.
@@ -223,6 +233,7 @@ impl Op {
             | Self::BindQueue(_)
             | Self::BindExchange(_)
             | Self::DeclareQueue(_)
+            | Self::RecreateQueue { .. }
             | Self::DeclareDelays { .. } => false,
         }
     }
@@ -238,7 +249,7 @@ impl Op {
             | Self::UnbindQueue(binding)
             | Self::BindExchange(binding)
             | Self::UnbindExchange(binding) => Some(&binding.arguments),
-            Self::DeclareQueue(declare) => Some(&declare.arguments),
+            Self::DeclareQueue(declare) | Self::RecreateQueue { declare, .. } => Some(&declare.arguments),
             Self::Cluster(change) => match &**change {
                 ClusterOp::DeclareExchange { arguments, .. } => Some(arguments),
                 ClusterOp::DeclareQueue { declare, .. } => Some(&declare.arguments),
@@ -256,7 +267,9 @@ impl Op {
     #[must_use]
     pub fn new_queue(&self) -> Option<(&str, QueueId, ShardId)> {
         match self {
-            Self::DeclareQueue(declare) => Some((&declare.name, declare.id, declare.shard)),
+            Self::DeclareQueue(declare) | Self::RecreateQueue { declare, .. } => {
+                Some((&declare.name, declare.id, declare.shard))
+            }
             Self::DeclareDelays { id, shard, exchange } => Some((exchange, *id, *shard)),
             _ => None,
         }
@@ -272,7 +285,7 @@ impl Op {
             Self::UnbindQueue(_) => MethodId::QUEUE_UNBIND,
             Self::BindExchange(_) => MethodId::EXCHANGE_BIND,
             Self::UnbindExchange(_) => MethodId::EXCHANGE_UNBIND,
-            Self::DeclareQueue(_) => MethodId::QUEUE_DECLARE,
+            Self::DeclareQueue(_) | Self::RecreateQueue { .. } => MethodId::QUEUE_DECLARE,
             Self::DeleteQueue { .. } => MethodId::QUEUE_DELETE,
             Self::Cluster(change) => match **change {
                 ClusterOp::DeclareExchange { .. } => MethodId::EXCHANGE_DECLARE,
@@ -313,6 +326,7 @@ impl Op {
             Self::UnbindExchange(_) => 6,
             Self::DeclareQueue(_) => 7,
             Self::DeleteQueue { .. } => 8,
+            Self::RecreateQueue { .. } => RECREATE_QUEUE,
             Self::DeclareDelays { .. } => DECLARE_DELAYS,
             Self::Cluster(change) => change.kind(),
             Self::Admin(op) => op.kind(),
@@ -341,12 +355,10 @@ impl Op {
                 put_name(&binding.routing_key, out);
                 encode_table(&binding.arguments, out);
             }
-            Self::DeclareQueue(declare) => {
-                out.extend_from_slice(&declare.id.0.to_le_bytes());
-                out.extend_from_slice(&declare.shard.0.to_le_bytes());
-                put_name(&declare.name, out);
-                out.extend_from_slice(&[flag(declare.auto_delete, AUTO_DELETE)]);
-                encode_table(&declare.arguments, out);
+            Self::DeclareQueue(declare) => declare.encode(out),
+            Self::RecreateQueue { previous, declare } => {
+                out.extend_from_slice(&previous.0.to_le_bytes());
+                declare.encode(out);
             }
             Self::DeleteQueue { id } => out.extend_from_slice(&id.0.to_le_bytes()),
             Self::DeclareDelays { id, shard, exchange } => {
@@ -357,6 +369,16 @@ impl Op {
             Self::Cluster(change) => change.encode(out),
             Self::Admin(op) => op.encode(out),
         }
+    }
+}
+
+impl DeclareQueue {
+    fn encode(&self, out: &mut BytesMut) {
+        out.extend_from_slice(&self.id.0.to_le_bytes());
+        out.extend_from_slice(&self.shard.0.to_le_bytes());
+        put_name(&self.name, out);
+        out.extend_from_slice(&[flag(self.auto_delete, AUTO_DELETE)]);
+        encode_table(&self.arguments, out);
     }
 }
 
@@ -445,6 +467,7 @@ fn decode_change(input: &mut Input<'_>) -> Result<Change, OpError> {
         6 => Op::UnbindExchange(input.binding()?),
         7 => Op::DeclareQueue(input.queue()?),
         8 => Op::DeleteQueue { id: QueueId(input.u64()?) },
+        RECREATE_QUEUE => Op::RecreateQueue { previous: QueueId(input.u64()?), declare: input.queue()? },
         DECLARE_DELAYS => {
             Op::DeclareDelays { id: QueueId(input.u64()?), shard: ShardId(input.u32()?), exchange: input.name()? }
         }

@@ -8,7 +8,7 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use queue::QueueId;
 use runtime::clock;
 use rustc_hash::FxHashMap;
-use topology::{QueueLocation, QueueRecord, Topology};
+use topology::{QueueLocation, Topology};
 
 use crate::admin_op::VhostInfo;
 use crate::events::{Cause, Events};
@@ -223,15 +223,6 @@ impl Vhost {
 
     pub(crate) fn mqtt_mut(&self) -> RwLockWriteGuard<'_, MqttState> {
         self.mqtt.write()
-    }
-
-    /// See [`Topology::before_queue_deletion`]. The hook runs under the topology's write lock.
-    pub fn before_queue_deletion(
-        &self,
-        id: QueueId,
-        hook: impl FnOnce(&Topology, &QueueRecord) + Send + Sync + 'static,
-    ) {
-        self.topology.write().before_queue_deletion(id, hook);
     }
 
     /// Applies a change that is in the log. A thread that sees the new version sees the change.

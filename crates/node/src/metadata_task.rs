@@ -558,7 +558,7 @@ impl ReplicatedMetadata {
         });
         let (applied, gone) = result?;
         gone.iter().for_each(|record| self.forget(record));
-        if let Op::DeclareQueue(declare) = &change.op {
+        if let Op::DeclareQueue(declare) | Op::RecreateQueue { declare, .. } = &change.op {
             self.add_to_mqtt_session(&vhost, &declare.name, cause);
         }
         Ok(applied)

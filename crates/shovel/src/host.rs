@@ -155,9 +155,6 @@ pub trait Host: Network {
     /// Whether a queue exists, and is both durable and auto-delete.
     fn is_durable_auto_delete(&self, vhost: &str, queue: &str) -> bool;
 
-    /// Whether a running or interrupted restore can have deleted this exchange, and will declare it again.
-    fn is_replacing_exchange(&self, vhost: &str, exchange: &str) -> bool;
-
     /// The bindings from an exchange.
     fn bindings(&self, vhost: &str, exchange: &str) -> Vec<Binding>;
 

@@ -111,12 +111,7 @@ impl Shovels {
         let mut wanted: BTreeMap<Key, Assigned> = assigned.into_iter().map(|one| (Key::of(&one), one)).collect();
         let stopping = running.extract_if(.., |key, one| wanted.get(key) != Some(&one.assigned));
         for (key, one) in stopping {
-            // A link whose exchange returns after a restore needs the messages in its upstream queue.
-            let returns = match &one.assigned.job {
-                Job::Link(link) => self.host.is_replacing_exchange(&link.vhost, &link.name),
-                Job::Shovel(_) | Job::Static(_) => false,
-            };
-            one.is_gone.store(!wanted.contains_key(&key) && !returns, Relaxed);
+            one.is_gone.store(!wanted.contains_key(&key), Relaxed);
             let _ = one.stop.send(true);
             ending.insert(key, one.task);
         }

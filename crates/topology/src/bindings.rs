@@ -42,6 +42,17 @@ pub(super) struct Binding {
     since: u64,
 }
 
+impl Binding {
+    fn key(&self) -> BindingKey {
+        BindingKey {
+            source: self.source,
+            destination: self.destination,
+            routing_key: Arc::clone(&self.routing_key),
+            arguments: field_value::content_key(&self.arguments),
+        }
+    }
+}
+
 /// What makes two bindings the same one.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct BindingKey {
@@ -87,12 +98,16 @@ impl Bindings {
         }
         let id = BindingId(self.made);
         self.made += 1;
-        self.mqtt_aliases += usize::from(arguments.contains_key(MQTT_ALIAS_ARGUMENT));
+        Some(self.index(key, Binding { id, source, destination, routing_key, arguments: arguments.clone(), since }))
+    }
+
+    fn index(&mut self, key: BindingKey, binding: Binding) -> &Binding {
+        let id = binding.id;
+        self.mqtt_aliases += usize::from(binding.arguments.contains_key(MQTT_ALIAS_ARGUMENT));
         self.by_key.insert(key, id);
-        self.by_source.entry(source).or_default().insert(id);
-        self.by_destination.insert((destination, id));
-        let binding = Binding { id, source, destination, routing_key, arguments: arguments.clone(), since };
-        Some(self.all.entry(id).or_insert(binding))
+        self.by_source.entry(binding.source).or_default().insert(id);
+        self.by_destination.insert((binding.destination, id));
+        self.all.entry(id).or_insert(binding)
     }
 
     pub(super) fn find(
@@ -110,12 +125,7 @@ impl Bindings {
     pub(super) fn remove(&mut self, id: BindingId) -> Binding {
         let binding = self.all.remove(&id).expect("a removed binding exists");
         self.mqtt_aliases -= usize::from(binding.arguments.contains_key(MQTT_ALIAS_ARGUMENT));
-        self.by_key.remove(&BindingKey {
-            source: binding.source,
-            destination: binding.destination,
-            routing_key: Arc::clone(&binding.routing_key),
-            arguments: field_value::content_key(&binding.arguments),
-        });
+        self.by_key.remove(&binding.key());
         remove_from(&mut self.by_source, &binding.source, id);
         self.by_destination.remove(&(binding.destination, id));
         binding
@@ -365,14 +375,36 @@ impl Topology {
 
     /// Removes one binding; the source if that is auto-delete and used up by it.
     fn remove_binding(&mut self, id: BindingId) -> Option<ExchangeId> {
+        let source = self.detach_binding(id).source;
+        (self.exchanges.get(source).auto_delete && !self.bindings.is_source(source)).then_some(source)
+    }
+
+    fn detach_binding(&mut self, id: BindingId) -> Binding {
         self.note_binding(id, false);
         let binding = self.bindings.remove(id);
         let target = self.target(binding.destination);
-        let source = self.exchanges.get_mut(binding.source);
-        source.table.remove(&binding, &target);
-        let used_up = source.auto_delete && !self.bindings.is_source(binding.source);
+        self.exchanges.get_mut(binding.source).table.remove(&binding, &target);
         self.changed();
-        used_up.then_some(binding.source)
+        binding
+    }
+
+    /// Removes and returns the bindings to a destination. It deletes no auto-delete exchange.
+    pub(super) fn detach_bindings(&mut self, destination: Destination) -> Vec<Binding> {
+        self.bindings.to(destination).into_iter().map(|id| self.detach_binding(id)).collect()
+    }
+
+    /// Gives detached bindings to a destination that has none. They keep their numbers, so hashing exchanges keep their mapping.
+    pub(super) fn attach_bindings(&mut self, bindings: Vec<Binding>, destination: Destination) {
+        let name = Arc::clone(self.name_of(destination));
+        for mut binding in bindings {
+            binding.destination = destination;
+            let (id, source) = (binding.id, binding.source);
+            let (target, is_durable) = (self.target(destination), self.joins_durable(source, destination));
+            let binding = self.bindings.index(binding.key(), binding);
+            self.exchanges.get_mut(source).table.add(binding, &name, is_durable, target);
+            self.note_binding(id, true);
+            self.changed();
+        }
     }
 
     /// Removes all bindings to a queue or exchange that goes; those auto-delete sources that are used up by it.

@@ -53,9 +53,10 @@ impl Choice {
         Self { by, bindings: Vec::new() }
     }
 
-    /// Bindings are added in the order of their numbers.
+    /// The binding of a recreated queue returns to its earlier position.
     pub(super) fn add(&mut self, id: BindingId, target: Target) {
-        self.bindings.push((id, target));
+        let at = self.bindings.partition_point(|(other, _)| *other < id);
+        self.bindings.insert(at, (id, target));
     }
 
     pub(super) fn remove(&mut self, id: BindingId) {

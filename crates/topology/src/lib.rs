@@ -20,7 +20,6 @@ mod bindings;
 mod choice;
 mod consistent_hash;
 mod delays;
-mod deletion_hooks;
 mod dispatch;
 mod duplicates;
 mod equivalence;
@@ -66,7 +65,6 @@ use queue::QueueId;
 
 use self::bindings::Bindings;
 use self::delays::Delays;
-use self::deletion_hooks::DeletionHooks;
 use self::exchange::Exchanges;
 use self::happenings::Happenings;
 use self::queue_record::Queues;
@@ -161,7 +159,6 @@ pub struct Topology {
     operator_policies: Policies,
     skips_unsupported_policies: bool,
     happenings: Happenings,
-    deletion_hooks: DeletionHooks,
 }
 
 impl Topology {
@@ -190,7 +187,6 @@ impl Topology {
             operator_policies: Policies::default(),
             skips_unsupported_policies: false,
             happenings: Happenings::default(),
-            deletion_hooks: DeletionHooks::default(),
         }
     }
 

@@ -16,7 +16,7 @@ use super::location::QueueLocation;
 use super::policies::SortedNames;
 use super::queue_update::is_identical;
 use super::shrink::shrink_if_sparse;
-use super::{ConnectionId, QueueSettings, RESERVED_PREFIX, Topology, equivalence, field_value, method};
+use super::{ConnectionId, ExchangeKind, QueueSettings, RESERVED_PREFIX, Topology, equivalence, field_value, method};
 use crate::policy::Applied;
 
 /// The queue types.
@@ -362,11 +362,19 @@ impl Topology {
             equivalence::check_queue(record, d, &self.queue_text(d.name))?;
             return Ok(Declared::Existing(Arc::clone(record)));
         }
+        self.check_queue_properties(d).map(|()| Declared::New)
+    }
+
+    /// Checks the properties and arguments of a new queue, whether or not its name is free.
+    ///
+    /// # Errors
+    /// 406 if they are invalid.
+    pub fn check_queue_properties(&self, d: &QueueDeclare<'_>) -> Result<(), Exception> {
         if d.server_named {
             arguments::check_server_named(d.arguments)?;
         }
         arguments::check(d, &self.queue_text(d.name))?;
-        Ok(Declared::New)
+        Ok(())
     }
 
     /// Returns the existing quorum queue if a non-exclusive declaration asks for a classic queue of its name.
@@ -422,6 +430,44 @@ impl Topology {
         record
     }
 
+    /// Deletes `previous`, and creates a queue of the same name that takes over its bindings and its pause. No auto-delete exchange
+    /// is deleted. Every node applies these rules to a committed change, so a change of them needs a feature level.
+    ///
+    /// # Errors
+    /// 406 if the new type does not permit one of the bindings. Nothing has changed then.
+    pub fn recreate_queue(
+        &mut self,
+        previous: &Arc<QueueRecord>,
+        id: QueueId,
+        location: QueueLocation,
+        d: &QueueDeclare<'_>,
+    ) -> Result<Arc<QueueRecord>, Exception> {
+        if let Some(exchange) = self.exchange_refusing_type(previous.id, QueueKind::of(d.arguments)) {
+            let text =
+                format!("exchange '{exchange}' routes to {}, and requires a classic queue", self.queue_text(d.name));
+            return Err(Exception::new(ReplyCode::PreconditionFailed, text, method::QUEUE_DECLARE));
+        }
+        let bindings = self.detach_bindings(Destination::Queue(previous.id));
+        self.delete_queue(previous.id);
+        let mut record = self.create_queue(id, location, d);
+        if previous.is_paused && record.kind != QueueKind::Stream {
+            record = Arc::new(QueueRecord { is_paused: true, ..QueueRecord::clone(&record) });
+            self.replace_queue(&record);
+        }
+        self.attach_bindings(bindings, Destination::Queue(record.id));
+        Ok(record)
+    }
+
+    /// The name of an exchange that is bound to a queue, and could not route to a queue of this type.
+    #[must_use]
+    pub fn exchange_refusing_type(&self, queue: QueueId, kind: Option<QueueKind>) -> Option<&str> {
+        if !matches!(kind, Some(QueueKind::Quorum | QueueKind::Stream)) {
+            return None;
+        }
+        let mut sources = self.bindings_to_queue(queue).map(|binding| binding.source);
+        sources.find(|name| self.find_exchange(name).is_some_and(|it| it.routes_as == ExchangeKind::LocalRandom))
+    }
+
     /// The record that a durable queue would have as part of an MQTT session. `None` if nothing would change.
     #[must_use]
     pub fn with_mqtt_session(&self, name: &str) -> Option<Arc<QueueRecord>> {
@@ -474,7 +520,6 @@ impl Topology {
     /// Removes the record and the bindings to it, and auto-delete exchanges that lose their last binding as a source.
     pub fn delete_queue(&mut self, id: QueueId) -> Option<Arc<QueueRecord>> {
         let Some(record) = self.queues.by_id.get(&id).cloned() else { return self.drop_delays_by_id(id) };
-        self.run_deletion_hook(&record);
         // While the record is there: a binding is taken apart by what it leads to.
         let used_up = self.remove_bindings_to(Destination::Queue(id));
         self.queues.remove(&record);

@@ -8,7 +8,7 @@ use bytes::BytesMut;
 
 use crate::arguments::{self, DEDUPLICATION, QUEUE_TYPE};
 use crate::equivalence::equal;
-use crate::{ConnectionId, ExchangeKind, PolicyChange, QueueDeclare, QueueKind, QueueRecord, QueueSettings, Topology};
+use crate::{ConnectionId, PolicyChange, QueueDeclare, QueueKind, QueueRecord, QueueSettings, Topology};
 
 impl Topology {
     /// Pauses or resumes a queue.
@@ -110,11 +110,6 @@ impl Topology {
     fn check_queue_update(&self, record: &QueueRecord, arguments: &FieldTable) -> Result<QueueKind, Exception> {
         let deduplicates =
             |arguments: &FieldTable| arguments.inner().get(DEDUPLICATION) == Some(&AMQPValue::Boolean(true));
-        let has_local_random_source = || {
-            let mut sources =
-                self.bindings_to_queue(record.id).filter_map(|binding| self.find_exchange(binding.source));
-            sources.any(|source| source.routes_as == ExchangeKind::LocalRandom)
-        };
         let reason = match QueueKind::of(arguments) {
             _ if !record.durable => "it is exclusive or not durable",
             None => "x-queue-type must be classic, quorum or stream",
@@ -123,7 +118,7 @@ impl Topology {
             }
             _ if deduplicates(arguments) != deduplicates(&record.arguments) => "x-message-deduplication cannot change",
             Some(QueueKind::Quorum) if record.auto_delete => "a quorum queue cannot be auto-delete",
-            Some(QueueKind::Quorum) if has_local_random_source() => {
+            kind @ Some(QueueKind::Quorum) if self.exchange_refusing_type(record.id, kind).is_some() => {
                 "a quorum queue cannot be bound to an x-local-random exchange"
             }
             Some(kind) => return Ok(kind),

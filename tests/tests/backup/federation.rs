@@ -39,7 +39,7 @@ fn upstreams_under_another_cluster_name_are_reported() {
 }
 
 #[test]
-fn the_upstream_queue_stays_while_its_auto_delete_exchange_is_replaced() {
+fn the_upstream_queue_of_an_auto_delete_exchange_stays_during_a_replacement() {
     let node = Node::start();
     let mut client = Wire::open(&node);
     // Returns the link's row when the link is consuming.
@@ -60,8 +60,6 @@ fn the_upstream_queue_stays_while_its_auto_delete_exchange_is_replaced() {
         node.ctl_ok(&["set_policy", "federated", "^feed$", r#"{"federation-upstream": "u"}"#]);
         node.ctl_ok(&["pause_queue", upstream_queue().split('\t').next().expect("a name")]);
     });
-    // The restore records this binding as a parameter. The node then checks its links while the exchange is missing.
-    client.send(queue_bind("q9", "amq.direct", ""));
     succeeds(child.wait_with_output().expect("it exits"));
     assert!(upstream_queue().ends_with("\ttrue\t1"), "the link has declared a new queue");
 }

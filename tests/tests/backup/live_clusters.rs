@@ -27,8 +27,9 @@ fn backed_up(queues: &[&str]) -> (Node, PathBuf) {
 
 #[test]
 fn replace_removes_nothing_if_a_queue_limit_prevents_a_declaration() {
-    let (node, path) = backed_up(&["a", "b", "c"]);
+    let (node, path) = backed_up(&["a", "b", "c", "d"]);
     fill(&node, "a", 3..5, 0);
+    node.ctl_ok(&["delete_queue", "d"]);
     node.ctl_ok(&["set_vhost_limits", r#"{"max-queues": 2}"#]);
     let mut worker = Wire::open(&node);
     worker.call(consume("b", "worker"));
@@ -37,8 +38,8 @@ fn replace_removes_nothing_if_a_queue_limit_prevents_a_declaration() {
         assert!(error.contains("max-queues limit is 2"), "{error}");
     }
     assert_holds(&node, "a", 0..5, 0);
-    // An idle queue needs no declaration.
-    succeeds(restore(&node, &path, &["--queue", "c", "--if-exists", "replace"]));
+    // Neither a purged nor a recreated queue adds to the count.
+    succeeds(restore(&node, &path, &["--queue", "b", "--queue", "c", "--if-exists", "replace"]));
 
     succeeds(backup(&node, &path, &[]));
     let empty = Node::start();

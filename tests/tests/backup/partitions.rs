@@ -83,7 +83,7 @@ fn a_partitioned_restore_does_not_resend_its_last_purge() {
     assert_eq!(lengths(), restored);
 }
 
-/// A replacement deletes as `delete_queue` does, and must then find the name free.
+/// A caller of `delete_queue` must then find the name free.
 /// The queue's node also requests the removal of its record. In one round, that request waits on the link to the metadata leader.
 #[test]
 fn a_deletion_removes_the_record_itself() {

@@ -1,29 +1,33 @@
-//! What can happen while `--if-exists replace` deletes queues and declares them again.
+//! What can happen while `--if-exists replace` recreates queues.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::time::Duration;
 
-use amq_protocol::protocol::{AMQPClass, basic, channel, queue};
+use amq_protocol::protocol::{BasicProperties, basic, confirm};
 use amq_protocol::types::{AMQPValue, FieldTable};
-use serde_json::json;
+use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::methods::{
-    consume, exchange_bind, exchange_declare, exchange_delete, exchange_unbind, queue_bind, queue_declare, queue_purge,
-    queue_unbind, table, text,
+    consume, exchange_bind, exchange_declare, exchange_delete, exchange_unbind, publish, queue_bind, queue_declare,
+    table, text,
 };
-use warrenmq_tests::stomp::{self, Stomp};
-use warrenmq_tests::wire::Payload;
 use warrenmq_tests::{Node, Setup, Wire, With as _, eventually};
 
+use crate::failures::through_proxy;
 use crate::safeguards::{back_up, start};
-use crate::{backup, command, declare, fails, fill, restore, succeeds};
+use crate::{backup, body, command, declare, drain, fails, fill, publish_all, restore, succeeds};
 
-/// Enough queues that a test can act between the first deletion and the last.
+/// Enough queues that a test can act between the first purge and the last. The test data has as many.
 const QUEUES: usize = 40;
-/// How often a test tries to act between the deletions and the declarations.
+/// How often a test tries to act between the purges and the declarations.
 const MAX_ATTEMPTS: usize = 10;
 const REPLACE: [&str; 2] = ["--if-exists", "replace"];
 
-/// Starts to replace queues that have a consumer and a binding newer than the backup. Returns after the first one is deleted.
+fn spawn_replacement(node: &Node, path: &Path) -> Child {
+    command("restore", &node.data_dir(), path, &REPLACE).stderr(Stdio::piped()).spawn().expect("it runs")
+}
+
+/// Starts to replace queues that have a consumer and a binding newer than the backup. Returns after the first one is recreated.
 fn begin_replacement(node: &Node, auto_delete: bool) -> (PathBuf, Wire, Child) {
     begin_replacement_after(node, auto_delete, || {})
 }
@@ -42,11 +46,24 @@ pub(crate) fn begin_replacement_after(node: &Node, auto_delete: bool, change: im
         worker.call(consume(name, name));
         worker.delivery();
     }
-    let child = command("restore", &node.data_dir(), &path, &REPLACE).stderr(Stdio::piped()).spawn().expect("it runs");
-    // The second cancellation follows the commit of the first deletion.
-    worker.expect::<basic::Cancel>();
+    let child = spawn_replacement(node, &path);
     worker.expect::<basic::Cancel>();
     (path, worker, child)
+}
+
+/// Starts a restore that purges many queues, and then declares the deleted queue `q`. Returns after the first purge.
+fn begin_purges(node: &Node) -> (PathBuf, Child) {
+    let mut client = Wire::open(node);
+    for name in (0..QUEUES).map(|number| format!("q{number}")) {
+        client.call(queue_declare(&name).with(|m| m.durable = true));
+        client.call(queue_bind(&name, "amq.fanout", ""));
+    }
+    publish_all(node, "amq.fanout", "", [(BasicProperties::default(), Vec::new())]);
+    let path = back_up(node);
+    node.ctl_ok(&["delete_queue", "q"]);
+    let mut child = spawn_replacement(node, &path);
+    while client.ready("q0") > 0 && child.try_wait().expect("a status").is_none() {}
+    (path, child)
 }
 
 /// Repeats a scenario until it returns `true`. It returns `false` if the restore has declared its queues before the test could act,
@@ -61,48 +78,6 @@ fn assert_complete(node: &Node) {
     assert_eq!(node.ctl_ok(&["list_queues", "-s", "messages"]), "1\n".repeat(QUEUES));
     assert_eq!(node.ctl_ok(&["list_bindings"]).matches("amq.fanout").count(), QUEUES);
     assert!(!node.ctl_ok(&["problems"]).contains("restore was interrupted"));
-}
-
-#[test]
-fn a_crash_is_reported_and_loses_no_newer_bindings() {
-    until_ahead_of_restore(|| {
-        let mut node = Node::start();
-        let (path, _worker, child) = begin_replacement(&node, false);
-        node.kill();
-        child.wait_with_output().expect("it exits");
-        node.restart();
-        if node.ctl_ok(&["list_queues", "-s", "name"]).lines().count() == QUEUES {
-            return false;
-        }
-        eventually("the interruption is reported", || node.ctl_ok(&["problems"]).contains("restore was interrupted"));
-        assert_eq!(backup(&node, &path, &[]).status.code(), Some(3));
-        succeeds(restore(&node, &path, &REPLACE));
-        assert_complete(&node);
-        true
-    });
-}
-
-#[test]
-fn an_auto_delete_exchange_keeps_its_definition_after_a_crash() {
-    until_ahead_of_restore(|| {
-        let mut node = Node::start();
-        let mut client = Wire::open(&node);
-        client.call(exchange_declare("feed", "direct").with(|m| m.durable = true));
-        let (path, _worker, child) = begin_replacement_after(&node, false, || {
-            client.call(exchange_delete("feed"));
-            client.call(exchange_declare("feed", "topic").with(|m| (m.durable, m.auto_delete) = (true, true)));
-            client.call(queue_bind("q0", "feed", "#"));
-        });
-        node.kill();
-        child.wait_with_output().expect("it exits");
-        node.restart();
-        if node.ctl_ok(&["list_exchanges"]).contains("feed") {
-            return false;
-        }
-        succeeds(restore(&node, &path, &REPLACE));
-        assert!(node.ctl_ok(&["list_exchanges", "name", "type"]).contains("feed\ttopic"));
-        true
-    });
 }
 
 /// The node was killed after it had deleted some queues. Each queue had bindings to `amq.fanout` and to an auto-delete exchange of its
@@ -133,56 +108,99 @@ fn a_queue_that_is_deleted_meanwhile_does_not_stop_the_restore() {
 }
 
 #[test]
-fn bindings_that_change_before_the_deletion_of_their_queue_stay_changed() {
-    until_ahead_of_restore(|| {
-        let node = Node::start();
-        let mut client = Wire::open(&node);
-        client.call(exchange_declare("newer", "direct").with(|m| (m.durable, m.auto_delete) = (true, true)));
-        let (_, _worker, child) = begin_replacement_after(&node, false, || {
-            client.call(exchange_declare("older", "fanout").with(|m| m.auto_delete = true));
-            client.call(exchange_bind("older", "amq.topic", "#"));
-            client.call(queue_bind("q9", "older", ""));
-        });
-        // The queues are deleted in the order of their names, so these two are the last.
-        client.send(queue_bind("q9", "newer", "")).send(queue_unbind("q9", "amq.fanout", ""));
-        client.send(queue_unbind("q9", "older", ""));
-        client.send(queue_declare("q8").with(|m| m.passive = true));
-        let is_ahead = loop {
-            match client.event().1 {
-                Payload::Method(AMQPClass::Queue(queue::AMQPMethod::DeclareOk(q8))) => break q8.consumer_count == 1,
-                Payload::Method(AMQPClass::Channel(_)) => break false,
-                _ => {}
+fn bindings_that_are_created_meanwhile_stay() {
+    let node = start(FieldTable::default());
+    let (path, mut worker, mut client) = (back_up(&node), Wire::open(&node), Wire::open(&node));
+    worker.call(consume("q", "worker"));
+    let mut child = spawn_replacement(&node, &path);
+    let mut count = 0;
+    while child.try_wait().expect("a status").is_none() {
+        client.call(queue_bind("q", "amq.direct", &count.to_string()));
+        count += 1;
+    }
+    succeeds(child.wait_with_output().expect("it exits"));
+    assert_eq!(node.ctl_ok(&["list_bindings"]).matches("amq.direct").count(), count);
+}
+
+/// `q` has a consumer, and is bound to an auto-delete exchange. A returned message fails the wait for its confirm.
+#[test]
+fn messages_are_routed_throughout_and_those_after_the_replacement_stay() {
+    for is_changed in [false, true] {
+        let node = start(FieldTable::default());
+        let (path, mut worker, mut publisher) = (back_up(&node), Wire::open(&node), Wire::open(&node));
+        if is_changed {
+            node.ctl_ok(&["update_queue", "q", r#"{"x-queue-type": "quorum"}"#]);
+        }
+        publisher.call(exchange_declare("feed", "fanout").with(|m| m.auto_delete = true));
+        publisher.call(queue_bind("q", "feed", ""));
+        publisher.call(confirm::Select::default());
+        node.ctl_ok(&["pause_queue", "q"]);
+        worker.call(consume("q", "worker"));
+        let mut child = spawn_replacement(&node, &path);
+        // The backup has the numbers 0 to 2.
+        let (mut next, mut first_after_cancellation, mut is_running) = (3, None, true);
+        while is_running || first_after_cancellation.is_none() {
+            is_running = child.try_wait().expect("a status").is_none();
+            if first_after_cancellation.is_none() && (!is_running || worker.comes_within(Duration::from_millis(1))) {
+                worker.expect::<basic::Cancel>();
+                first_after_cancellation = Some(next);
             }
-        };
+            let method = publish("feed", "").with(|m| m.mandatory = true);
+            publisher.publish_with(method, BasicProperties::default(), body(next, 1000));
+            publisher.all_confirmed(next as u64 - 2..=next as u64 - 2);
+            next += 1;
+        }
         succeeds(child.wait_with_output().expect("it exits"));
-        let bindings = node.ctl_ok(&["list_bindings", "source_name", "destination_name"]);
-        assert!(!is_ahead || (bindings.contains("newer\tq9") && !bindings.contains("amq.fanout\tq9")), "{bindings}");
-        assert!(!is_ahead || !node.ctl_ok(&["list_exchanges"]).contains("older"), "{bindings}");
-        is_ahead
-    });
+        node.ctl_ok(&["resume_queue", "q"]);
+        let mut found = Vec::from_iter(drain(&node, "q").into_iter().map(|message| message.body));
+        found.sort();
+        let first_kept = next + 3 - found.len();
+        assert!(Some(first_kept) <= first_after_cancellation, "{first_kept} and {first_after_cancellation:?}");
+        assert!(found.into_iter().eq((0..3).chain(first_kept..next).map(|number| body(number, 1000))));
+    }
 }
 
 #[test]
-fn bindings_that_are_confirmed_during_the_deletion_of_their_queue_stay() {
-    let node = start(FieldTable::default());
-    let path = back_up(&node);
-    for round in 0..3 {
-        let (mut worker, mut client, mut confirmed) = (Wire::open(&node), Wire::open(&node), Vec::new());
-        worker.call(consume("q", "worker"));
-        let mut child =
-            command("restore", &node.data_dir(), &path, &REPLACE).stderr(Stdio::piped()).spawn().expect("it runs");
-        while child.try_wait().expect("a status").is_none() {
-            let key = format!("key-{round}-{}.", confirmed.len());
-            client.send(queue_bind("q", "amq.direct", &key));
-            // The broker closes the channel while the queue is deleted.
-            let Payload::Method(AMQPClass::Queue(_)) = client.event().1 else { break };
-            confirmed.push(key);
-        }
-        succeeds(child.wait_with_output().expect("it exits"));
-        let bindings = node.ctl_ok(&["list_bindings", "routing_key"]);
-        confirmed.retain(|key| !bindings.contains(key.as_str()));
-        assert!(confirmed.is_empty(), "lost: {confirmed:?}");
+fn a_hashing_exchange_keeps_its_mapping() {
+    let cluster = Cluster::start();
+    cluster.is_whole();
+    let (node, names) = (cluster.node(0), ["a", "b", "c"]);
+    let mut client = Wire::open(node);
+    client.call(exchange_declare("keys", "x-consistent-hash").with(|m| m.durable = true));
+    for name in names {
+        declare(node, name, FieldTable::default());
+        client.call(queue_bind(name, "keys", "1"));
     }
+    let path = back_up(node);
+    let distribute = |node: &Node| {
+        for key in 0..12 {
+            publish_all(node, "keys", &key.to_string(), [(BasicProperties::default(), body(key, 0))]);
+        }
+        names.map(|name| Vec::from_iter(drain(node, name).into_iter().map(|message| message.body)))
+    };
+    let (before, mut worker) = (distribute(node), Wire::open(cluster.node(1)));
+    fill(node, "a", 0..1, 0);
+    worker.call(consume("a", "worker"));
+    worker.delivery();
+    succeeds(restore(node, &path, &REPLACE));
+    worker.expect::<basic::Cancel>();
+    assert_eq!(distribute(cluster.node(2)), before);
+}
+
+#[test]
+fn a_crash_loses_no_route() {
+    let mut node = Node::start();
+    let mut client = Wire::open(&node);
+    let (path, _worker, child) = begin_replacement_after(&node, false, || {
+        client.call(exchange_declare("feed", "topic").with(|m| (m.durable, m.auto_delete) = (true, true)));
+        client.call(queue_bind("q0", "feed", "#"));
+    });
+    node.kill();
+    child.wait_with_output().expect("it exits");
+    node.restart();
+    assert!(node.ctl_ok(&["list_bindings", "source_name", "destination_name"]).contains("feed\tq0"));
+    succeeds(restore(&node, &path, &REPLACE));
+    assert_complete(&node);
 }
 
 #[test]
@@ -207,7 +225,9 @@ fn a_paused_queue_stays_paused() {
     node.ctl_ok(&["pause_queue", "q"]);
     worker.call(consume("q", "worker"));
     succeeds(restore(&node, &path, &REPLACE));
-    assert_eq!(node.ctl_ok(&["list_queues", "-s", "paused", "messages"]), "true\t3\n");
+    worker.expect::<basic::Cancel>();
+    worker.call(consume("q", "again"));
+    assert_eq!(node.ctl_ok(&["list_queues", "-s", "paused", "messages_ready"]), "true\t3\n");
 }
 
 #[test]
@@ -248,7 +268,7 @@ fn declare_meanwhile(argument: &str, value: i32) {
     until_ahead_of_restore(|| {
         let node = start(FieldTable::default());
         let mut client = Wire::open(&node);
-        let (path, _worker, child) = begin_replacement_after(&node, false, || _ = node.ctl_ok(&["delete_queue", "q"]));
+        let (path, child) = begin_purges(&node);
         let arguments = table([(argument, AMQPValue::LongInt(value))]);
         client.send(queue_declare("q").with(|m| (m.durable, m.arguments) = (true, arguments)));
         let output = child.wait_with_output().expect("it exits");
@@ -269,7 +289,7 @@ fn a_queue_that_a_client_declares_meanwhile_with_another_type_is_reported() {
     until_ahead_of_restore(|| {
         let node = start(table([("x-queue-type", text("quorum"))]));
         let mut client = Wire::open(&node);
-        let (_, _worker, child) = begin_replacement_after(&node, false, || _ = node.ctl_ok(&["delete_queue", "q"]));
+        let (_, child) = begin_purges(&node);
         client.send(queue_declare("q").with(|m| m.durable = true));
         let output = child.wait_with_output().expect("it exits");
         if node.ctl_ok(&["list_queues", "-s", "type"]).contains("quorum") {
@@ -282,105 +302,18 @@ fn a_queue_that_a_client_declares_meanwhile_with_another_type_is_reported() {
     });
 }
 
+/// The binding of the stream keeps the record of pending definitions until the restore ends.
 #[test]
-fn a_client_does_not_declare_a_replaced_queue_first() {
+fn a_shovel_declares_no_queue_while_a_restore_has_pending_definitions() {
     let node = Node::start();
-    let (mut limited, mut plain) = (Wire::open(&node), Wire::open(&node));
-    let (_, _worker, child) = begin_replacement(&node, false);
-    let arguments = table([("x-max-length", AMQPValue::LongInt(1))]);
-    limited.send(queue_declare("q0").with(|m| (m.durable, m.arguments) = (true, arguments)));
-    plain.call(queue_declare("q0").with(|m| m.durable = true));
-    succeeds(child.wait_with_output().expect("it exits"));
-    assert_eq!(limited.expect::<channel::Close>().reply_code, 406);
-    assert_complete(&node);
-}
-
-#[test]
-fn a_declaration_of_a_replaced_queue_waits_for_its_bindings() {
-    let is_routed = |_| {
-        let node = Node::start();
-        let mut client = Wire::open(&node);
-        // These bindings fill the first batch of 4,096 changes, so those of `amq.fanout` are committed later.
-        let (_, _worker, child) = begin_replacement_after(&node, false, || {
-            let bindings = (0..4200).map(|key| {
-                json!({"source": "amq.direct", "destination": "q9", "destination_type": "queue", "routing_key": key.to_string()})
-            });
-            let path = node.directory().join("bindings.json");
-            std::fs::write(&path, json!({"bindings": Vec::from_iter(bindings)}).to_string()).expect("written");
-            node.ctl_ok(&["import_definitions", path.to_str().expect("UTF-8")]);
-        });
-        client.send(queue_declare("q0").with(|m| m.durable = true)).publish("amq.fanout", "", "new");
-        client.expect::<queue::DeclareOk>();
-        succeeds(child.wait_with_output().expect("it exits"));
-        client.ready("q0") == 2
-    };
-    // On a busy machine, the declaration can arrive after the restore has declared the queue, or its wait can time out.
-    assert!((0..MAX_ATTEMPTS).any(is_routed), "the message had no route");
-}
-
-#[test]
-fn a_queue_that_cannot_be_declared_again_leaves_the_restore_unfinished() {
-    until_ahead_of_restore(|| {
-        let node = Node::start();
-        let mut client = Wire::open(&node);
-        node.ctl_ok(&["set_vhost_limits", &format!(r#"{{"max-queues": {QUEUES}}}"#)]);
-        let (path, _worker, child) = begin_replacement(&node, false);
-        client.send(queue_declare("surplus").with(|m| m.exclusive = true));
-        let output = child.wait_with_output().expect("it exits");
-        if !node.ctl_ok(&["list_queues", "-s", "exclusive"]).contains("true") {
-            return false;
-        }
-        assert!(fails(output).contains("could not be created"));
-        assert_eq!(backup(&node, &path, &[]).status.code(), Some(3));
-        drop(client);
-        eventually("the exclusive queue is deleted", || !node.ctl_ok(&["list_queues", "name"]).contains("surplus"));
-        fill(&node, "q1", 1..2, 0);
-        succeeds(restore(&node, &path, &REPLACE));
-        assert_eq!(Wire::open(&node).ready("q1"), 2, "the repeated command does not replace the other queues");
-        Wire::open(&node).call(queue_purge("q1"));
-        fill(&node, "q1", 0..1, 0);
-        assert_complete(&node);
-        true
-    });
-}
-
-#[test]
-fn a_stomp_publisher_declares_a_replaced_queue_with_its_definition() {
-    until_ahead_of_restore(|| {
-        let node = stomp::start("");
-        let mut publisher = Stomp::open(&node);
-        // Its name precedes those of the other queues, so it is deleted first. Its consumer prevents a purge.
-        publisher.call("SEND", "destination:/queue/jobs\nx-queue-type:quorum");
-        let (mut consumer, mut probe) = (Wire::open(&node), Wire::open(&node));
-        consumer.call(consume("jobs", "jobs"));
-        let (_, _worker, child) = begin_replacement(&node, false);
-        probe.send(queue_declare("q0").with(|m| m.passive = true));
-        publisher.publish("/queue/jobs", "new");
-        let is_ahead = matches!(probe.event().1, Payload::Method(AMQPClass::Channel(_)));
-        succeeds(child.wait_with_output().expect("it exits"));
-        assert!(node.ctl_ok(&["list_queues", "name", "type"]).contains("jobs\tquorum"));
-        assert_eq!(Wire::open(&node).ready("jobs"), 2);
-        is_ahead
-    });
-}
-
-#[test]
-fn a_shovel_does_not_declare_a_replaced_queue() {
-    until_ahead_of_restore(|| {
-        let node = Node::start();
-        declare(&node, "jobs", table([("x-queue-type", text("quorum"))]));
-        node.ctl_ok(&["pause_queue", "jobs"]);
-        fill(&node, "jobs", 0..1, 0);
+    declare(&node, "events", table([("x-queue-type", text("stream"))]));
+    fill(&node, "events", 0..300, 20_000);
+    Wire::open(&node).call(queue_bind("events", "amq.rabbitmq.trace", "#"));
+    succeeds(through_proxy(&node, &back_up(&node), &REPLACE, |_| {
         let shovel = r#"{"src-uri": "amqp://", "src-queue": "jobs", "dest-uri": "amqp://", "dest-queue": "sent"}"#;
         node.ctl_ok(&["set_parameter", "shovel", "move", shovel]);
-        let is_consumed = || node.ctl_ok(&["list_queues", "name", "type", "consumers"]).contains("jobs\tquorum\t1");
-        eventually("the shovel runs", is_consumed);
-        let (_, _worker, child) = begin_replacement(&node, false);
-        node.ctl_ok(&["restart_shovel", "move"]);
-        succeeds(child.wait_with_output().expect("it exits"));
-        eventually("the shovel has reconnected", is_consumed);
-        node.log().contains("while a restore declares queues")
-    });
+        eventually("the declaration is refused", || node.log().contains("while a restore declares queues"));
+    }));
 }
 
 #[test]

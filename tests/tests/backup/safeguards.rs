@@ -183,11 +183,8 @@ fn replacing_a_queue_deletes_no_delayed_messages() {
     delay(&node, 3_600_000);
     let mut worker = Wire::open(&node);
     worker.call(consume("q", "worker"));
-    let options = ["--queue", "q", "--if-exists", "replace"];
-    let error = fails(restore(&node, &path, &options));
-    assert!(error.contains("auto-delete exchange 'later'"), "{error}");
-    drop(worker);
-    eventually("the idle queue is replaced", || restore(&node, &path, &options).status.success());
+    succeeds(restore(&node, &path, &["--queue", "q", "--if-exists", "replace"]));
+    assert_eq!(crate::verified(&back_up(&node))["messages"], 4);
 }
 
 #[test]

@@ -21,7 +21,7 @@ mod queue_ttl;
 mod record;
 mod remote;
 mod remote_server;
-mod replaced_routes;
+mod replacement;
 mod restore;
 mod retained;
 mod safeguards;

@@ -1,7 +1,7 @@
 //! Records in the metadata that a restore is changing definitions.
 //!
-//! The record of incomplete queues cannot cover this phase, because some of the queues do not exist. The bindings of the deleted queues are
-//! recorded too, and the missing ones that the plan has accepted. After a crash, the next restore creates them without another check.
+//! The record of incomplete queues cannot cover this phase, because some of the queues do not exist. The missing bindings that the plan
+//! has accepted are recorded too, and the deferred ones. After a crash, the next restore creates them without another check.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +27,7 @@ fn selection_of(name: &str) -> &str {
     name.rsplit_once('/').map_or(name, |(selection, _)| selection)
 }
 
-/// The binding of a queue to the default exchange. Its record reserves the name of a deleted queue while a restore is running.
+/// The binding of a queue to the default exchange. Its record marks a queue that a restore has selected for recreation.
 pub(super) fn default_binding(entry: &QueueEntry) -> Value {
     let (vhost, name) = (&entry.vhost, &entry.name);
     json!({"vhost": vhost, "source": "", "destination": name, "destination_type": "queue", "routing_key": name, "arguments": {}})
@@ -45,8 +45,8 @@ impl Admin {
         self.restore_parameters(PREFIX).into_iter().filter_map(|(_, value)| value["node"].as_str().map(str::to_owned))
     }
 
-    /// Adds the routes that an interrupted restore has recorded for the queues of a plan. A recorded exchange existed before that restore,
-    /// so it replaces the backup's exchange of the same name.
+    /// Adds the routes that an interrupted restore has recorded for the queues of a plan. Only earlier releases record exchanges. Such
+    /// an exchange existed before that restore, so it replaces the backup's exchange of the same name.
     pub(super) fn add_pending_routes(&self, plan: &mut RestorePlan) {
         let records = self.restore_parameters(PREFIX);
         if records.is_empty() || plan.is_import {
@@ -68,36 +68,21 @@ impl Admin {
         }
     }
 
-    /// Records the start of the phase, and `routes` with their sections.
+    /// Records the start of the phase, and these bindings.
     pub(super) async fn begin_definitions(
         &mut self,
         claim: &Claim,
         plan: &RestorePlan,
-        routes: Vec<(&'static str, Value)>,
+        bindings: Vec<Value>,
     ) -> anyhow::Result<()> {
         if plan.is_import {
             return Ok(());
         }
         let prefix = prefix_of(plan);
         let mut records = vec![(format!("{prefix}node"), Some(json!({"node": self.node.settings().node_name})))];
-        for (number, (section, item)) in (self.restore_parameters(&prefix).len()..).zip(routes) {
-            records.push((format!("{prefix}{number:06}"), Some(json!({section: item}))));
+        for (number, binding) in (self.restore_parameters(&prefix).len()..).zip(bindings) {
+            records.push((format!("{prefix}{number:06}"), Some(json!({"bindings": binding}))));
         }
-        self.store_records(claim, records).await.context("cannot record the restore")
-    }
-
-    /// Overwrites the records of these bindings of a queue, which are given in JSON, with its default binding. The records must remain,
-    /// because their count numbers the next one.
-    pub(super) async fn forget_pending_bindings(
-        &mut self,
-        claim: &Claim,
-        queue: &QueueEntry,
-        bindings: &BTreeSet<String>,
-    ) -> anyhow::Result<()> {
-        let mut records = self.restore_parameters(PREFIX);
-        records.retain(|(_, record)| bindings.contains(&record["bindings"].to_string()));
-        let records =
-            records.into_iter().map(|(name, _)| (name, Some(json!({"bindings": default_binding(queue)})))).collect();
         self.store_records(claim, records).await.context("cannot record the restore")
     }
 

@@ -1,56 +1,33 @@
 //! Checks a restore against the node's queues, and applies its definitions. All checks precede the first change.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
 use backup::block::BLOCK_BYTES;
 use backup::definitions::{
-    add_routes, describe_cluster_rename, describe_extra_access, describe_extra_users, describe_queue_change, items,
+    describe_cluster_rename, describe_extra_access, describe_extra_users, describe_queue_change, items,
     keep_cluster_name, keep_default_queue_types, reconcile, withhold_link_changes, withhold_privileged,
 };
 use backup::protocol::{IfExists, Report, RestorePlan};
 use backup::{QueueEntry, QueueKind};
 use inboxes::FeatureLevel;
-use node::ANSWER_PATIENCE;
-use queue::{Counts, Op, Reply, Token};
+use queue::{Counts, Op, Reply};
 use serde_json::Value;
 use shovel::STOPPED;
-use tokio::time::{Instant, timeout_at};
 use topology::QueueRecord;
 
 use super::live_queues::LiveQueues;
 use super::mqtt_sessions::MqttPlan;
 use super::pending_definitions::default_binding;
 use super::record::{Claim, Incomplete, Progress};
-use super::replaced_routes::{ReplacedRoutes, dependent_routes};
+use super::replacement::Replaced;
 use crate::Admin;
 use crate::definitions::VhostDefaults;
-use crate::link::Link;
 use crate::parameters::check_relaxed;
 
 /// The most conflicts that an error names.
 const MAX_LISTED_CONFLICTS: usize = 10;
-
-/// The existing queues whose messages a restore replaces.
-#[derive(Default)]
-pub(super) struct Replaced<'a> {
-    /// These keep their definitions and bindings, so they route throughout.
-    purged: Vec<(&'a QueueEntry, Arc<QueueRecord>)>,
-    /// These are declared again, because they have consumers, another definition or an unknown part of a restore, or are streams.
-    deleted: Vec<&'a QueueEntry>,
-}
-
-impl Replaced<'_> {
-    pub(super) fn entries(&self) -> impl Iterator<Item = &QueueEntry> {
-        self.purged.iter().map(|(entry, _)| *entry).chain(self.deleted.iter().copied())
-    }
-
-    /// The virtual host and the name of each queue that is declared again.
-    pub(super) fn deleted_names(&self) -> BTreeSet<(&str, &str)> {
-        self.deleted.iter().map(|entry| (entry.vhost.as_str(), entry.name.as_str())).collect()
-    }
-}
 
 /// The value of [`Progress::backup`] for a plan. An import has none, and cannot be resumed.
 pub(super) fn backup_id(plan: &RestorePlan) -> Option<String> {
@@ -141,7 +118,7 @@ impl Admin {
             }
             all_counts.push(counts);
         }
-        let (mut counts, delayed_exchanges) = (all_counts.into_iter(), delayed.keys().copied().collect());
+        let mut counts = all_counts.into_iter();
         // What will fail after the first change. A real restore reports these itself.
         let mut obstacles = Vec::new();
         let has_remote_interruption =
@@ -199,11 +176,11 @@ impl Admin {
             };
             let resume_from = progress.filter(is_continued).and_then(|progress| progress.next);
             let is_in_use = consumers > 0 && plan.if_exists == IfExists::Skip;
-            // Batches of a restore on an unreachable node can still arrive. A queue that is declared again rejects them.
+            // Batches of a restore on an unreachable node can still arrive. A recreated queue rejects them.
             let has_unknown_progress = incomplete.get(&record.id.0).is_some_and(|progress| progress.next.is_none());
-            // Its last purge or deletion can arrive too. An empty queue with another definition keeps that definition.
+            // Its last purge or recreation can arrive too. An empty queue with another definition keeps that definition.
             let may_be_cleared = has_remote_interruption && current.get(&key) == wanted.get(&key);
-            // An interrupted restore has selected the queue for deletion, and a client can have declared it with other arguments.
+            // An interrupted restore has selected the queue for recreation, and it still has another definition.
             let is_redeclared =
                 current.get(&key) != wanted.get(&key) && recorded.contains(&default_binding(entry).to_string());
             let needs_new_id =
@@ -226,16 +203,14 @@ impl Admin {
                     } else {
                         let definition =
                             wanted.get(&key).with_context(|| format!("the backup does not define {entry}"))?;
-                        let checked = self.check_queue_definition(definition);
-                        checked.with_context(|| format!("{entry} could not be declared again. Nothing has changed"))?;
+                        let note = self.check_recreation(entry, &record, definition)?;
                         if let Some(change) = current.get(&key).and_then(|it| describe_queue_change(it, definition)) {
                             report.notes.push(format!(
                                 "warning: {entry} differs from the backup, and gets the definition of the backup. {change}"
                             ));
                         }
-                        let note = self.check_redeclaration(entry, &record, definition, &delayed_exchanges).await?;
                         report.notes.extend(note);
-                        replaced.deleted.push(entry);
+                        replaced.recreated.push(entry);
                     }
                 }
                 IfExists::Fail | IfExists::Skip if progress.is_some() => {
@@ -283,10 +258,8 @@ impl Admin {
             "{}. Nothing has changed. {advice} the queues separately with --queue",
             conflicts.join("; ")
         );
-        obstacles.extend(
-            self.exceeded_queue_limit(plan, &current, &replaced).map(|limit| format!("{limit}; raise it first")),
-        );
-        if !replaced.deleted.is_empty() || !replaced.purged.is_empty() {
+        obstacles.extend(self.exceeded_queue_limit(plan, &current).map(|limit| format!("{limit}; raise it first")));
+        if !replaced.recreated.is_empty() || !replaced.purged.is_empty() {
             obstacles.extend(
                 self.node.alarms().block_publishers().then(|| "a resource alarm is set; clear it first".into()),
             );
@@ -299,15 +272,10 @@ impl Admin {
     }
 
     /// Describes a queue limit under which the queues of the plan cannot all be declared.
-    fn exceeded_queue_limit(
-        &self,
-        plan: &RestorePlan,
-        current: &BTreeMap<(&str, &str), &Value>,
-        replaced: &Replaced<'_>,
-    ) -> Option<String> {
+    fn exceeded_queue_limit(&self, plan: &RestorePlan, current: &BTreeMap<(&str, &str), &Value>) -> Option<String> {
         let document = &plan.manifest.definitions;
         // The number of new queues, for each virtual host in which a queue is declared.
-        let mut added: BTreeMap<&str, u64> = replaced.deleted.iter().map(|entry| (entry.vhost.as_str(), 0)).collect();
+        let mut added: BTreeMap<&str, u64> = BTreeMap::new();
         for (vhost, _) in queues_of(document).into_keys().filter(|key| !current.contains_key(key)) {
             *added.entry(vhost).or_default() += 1;
         }
@@ -330,74 +298,8 @@ impl Admin {
         })
     }
 
-    /// Removes the messages of the replaced queues. It stops if another restore takes over, which can have filled them again.
-    pub(super) async fn clear(
-        &mut self,
-        claim: &Claim,
-        plan: &RestorePlan,
-        replaced: &Replaced<'_>,
-        routes: &mut ReplacedRoutes,
-    ) -> anyhow::Result<()> {
-        for (entry, record) in &replaced.purged {
-            let queue = record.id;
-            let purge = move |token| Op::Purge { queue, token: Some(token) };
-            let purged = self.remove_under_claim(claim, "queue.purge", &entry.vhost, record, purge).await;
-            purged.with_context(|| format!("cannot replace {entry}"))?;
-        }
-        for entry in &replaced.deleted {
-            let Ok(record) = self.find_queue(&entry.vhost, &entry.name) else { continue };
-            ensure!(record.exclusive_owner.is_none(), "cannot replace {entry}, which is now an exclusive queue");
-            let queue = record.id;
-            let Some((current, mut at_deletion)) = self.watch_routes(&entry.vhost, queue) else { continue };
-            // A repetition needs these routes if this node fails during the deletion.
-            self.update_routes(claim, plan, (*entry, current), routes).await?;
-            let delete = move |token| Op::Delete { queue, if_unused: false, if_empty: false, token: Some(token) };
-            let mut deleted = self.remove_under_claim(claim, "queue.delete", &entry.vhost, &record, delete).await;
-            if deleted.is_ok() {
-                // The queue can also be gone because a client has disconnected, which deletes its auto-delete queues.
-                deleted = self.remove_queue_record(queue).await.map_err(Into::into);
-            }
-            match at_deletion.try_recv() {
-                Ok(last) => self.update_routes(claim, plan, (*entry, last), routes).await?,
-                // This node has installed a metadata snapshot instead of applying the deletion.
-                Err(_) if deleted.is_ok() => routes.warnings.push(format!(
-                    "warning: check the bindings of {entry}; those that changed during its deletion can be reverted"
-                )),
-                Err(_) => {}
-            }
-            deleted.with_context(|| format!("cannot replace {entry}"))?;
-        }
-        Ok(())
-    }
-
-    /// Sends a purge or a deletion, and adds it to the audit trail. Each attempt follows a check of the claim, so a request from
-    /// before a network partition cannot remove what the next restore has added.
-    async fn remove_under_claim(
-        &self,
-        claim: &Claim,
-        action: &'static str,
-        vhost: &str,
-        queue: &QueueRecord,
-        op: impl FnOnce(Token) -> Op + Copy,
-    ) -> anyhow::Result<()> {
-        let (deadline, shard) = (Instant::now() + ANSWER_PATIENCE, self.node.shards().slot(queue));
-        loop {
-            claim.check().await?;
-            let record = self.audit(action, vhost, &queue.name);
-            let reply = timeout_at(deadline, Link::ask_once(&self.node, shard, op)).await;
-            match reply.ok().context("its shard does not respond")? {
-                Some(Reply::Purged(messages) | Reply::Deleted(messages)) => {
-                    record.with("messages", messages).succeeded()
-                }
-                Some(_) => record.discard(),
-                None => continue,
-            }
-            return Ok(());
-        }
-    }
-
     /// Removes the definitions that must not overwrite the node's. In a cluster without queues and exchanges, the backup's definitions
-    /// take precedence, because the existing ones are those of a new installation. Returns the routes that a repetition must create
+    /// take precedence, because the existing ones are those of a new installation. Returns the bindings that a repetition must create
     /// whatever it finds.
     pub(super) async fn reconcile_definitions(
         &mut self,
@@ -407,7 +309,7 @@ impl Admin {
         live: &LiveQueues,
         plan: &RestorePlan,
         report: &mut Report,
-    ) -> anyhow::Result<Vec<(&'static str, Value)>> {
+    ) -> anyhow::Result<Vec<Value>> {
         let if_exists = plan.if_exists;
         let is_empty = self.node.directory().queue_count() == 0 && items(&existing, "exchanges").is_empty();
         let may_overwrite =
@@ -425,10 +327,11 @@ impl Admin {
                 }
             }
         }
-        let deleted = replaced.deleted_names();
+        let recreated = replaced.recreated_names();
         if let Some(queues) = existing["queues"].as_array_mut() {
-            queues
-                .retain(|it| !it["vhost"].as_str().zip(it["name"].as_str()).is_some_and(|key| deleted.contains(&key)));
+            queues.retain(|it| {
+                !it["vhost"].as_str().zip(it["name"].as_str()).is_some_and(|key| recreated.contains(&key))
+            });
         }
         if may_overwrite {
             report.notes.extend(keep_default_queue_types(document, &existing, self.default_queue_type()));
@@ -442,9 +345,9 @@ impl Admin {
             report.notes.extend(describe_extra_users(document, &existing));
         }
         report.notes.extend(reconcile(document, &existing, may_overwrite));
-        let mut routes = add_routes(document, &dependent_routes(&existing, &deleted), &deleted);
+        replaced.add_broker_bindings(document, &existing);
         let purged = replaced.purged.iter().filter(|(entry, _)| entry.kind == QueueKind::Queue);
-        let emptied = purged.map(|(entry, _)| (entry.vhost.as_str(), entry.name.as_str())).chain(deleted).collect();
+        let emptied = purged.map(|(entry, _)| (entry.vhost.as_str(), entry.name.as_str())).chain(recreated).collect();
         if if_exists == IfExists::Merge {
             report.problems.extend(withhold_privileged(document, &existing));
         }
@@ -455,8 +358,8 @@ impl Admin {
         self.check_restored_topic_permissions(document)?;
         let bindings = self.protect_live_messages(plan, document, &emptied, live, report).await?;
         // A new installation has no live queues in a repetition either, and its backup can have very many bindings.
-        routes.extend(bindings.into_iter().filter(|_| !is_new_installation).map(|binding| ("bindings", binding)));
-        routes.extend(replaced.deleted.iter().map(|entry| ("bindings", default_binding(entry))));
+        let mut bindings = if is_new_installation { Vec::new() } else { bindings };
+        bindings.extend(replaced.recreated.iter().map(|entry| default_binding(entry)));
         self.protect_live_clients(plan, document, live, report);
         if !plan.omits_users {
             report.notes.extend(self.describe_default_access(document)?);
@@ -467,7 +370,7 @@ impl Admin {
             let added = withhold_privileged(&mut missing, &existing).into_iter();
             report.notes.extend(added.map(|item| format!("adding {item}, which can affect existing queues or access")));
         }
-        Ok(routes)
+        Ok(bindings)
     }
 
     pub(super) async fn restore_definitions(

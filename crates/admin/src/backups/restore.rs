@@ -28,7 +28,6 @@ use super::live_queues::text;
 use super::plan::backup_id;
 use super::queue_ttl::KeepAlive;
 use super::record::{Claim, NOTHING_MISSING, Progress};
-use super::replaced_routes::ReplacedRoutes;
 use super::{Connection, batches, on_thread, status};
 use crate::Admin;
 
@@ -94,8 +93,7 @@ impl Admin {
         }
         self.check_disk_space(&plan, &report).await?;
         let mut definitions = plan.manifest.definitions.clone();
-        let mut replaced_routes = ReplacedRoutes::new(&existing, &replaced.deleted_names());
-        let mut routes =
+        let mut bindings =
             self.reconcile_definitions(&mut definitions, existing, &replaced, &live, &plan, &mut report).await?;
         let stopped_links = self.stop_harmful_links(&plan, &mut definitions, &live, &mut report);
         self.check_storage_limits(&plan, &replaced, live.is_repeated, &mut report).await?;
@@ -118,7 +116,7 @@ impl Admin {
             plan.manifest.queues.iter().filter(|it| it.kind == QueueKind::Stream && accepted.contains(&it.id));
         let streams = streams.map(|entry| (entry.vhost.as_str(), entry.name.as_str())).collect();
         let has_deferred_bindings = defer_broker_bindings(&mut definitions, &mut last, &streams);
-        routes.extend(items(&last, "bindings").iter().map(|binding| ("bindings", binding.clone())));
+        bindings.extend_from_slice(items(&last, "bindings"));
         // The deletion of a replaced stream ends its publishers, which then reconnect with their own IDs.
         let mut behind = self.publishers_behind_backup(&plan).await;
         // The restore can have waited for a backup or for a majority. The command sends nothing until it has the report.
@@ -132,12 +130,10 @@ impl Admin {
         if !stopped_links.is_empty() {
             self.restore_definitions(&claim, &plan, &json!({"parameters": stopped_links}), &mut report).await?;
         }
-        self.begin_definitions(&claim, &plan, routes).await?;
-        // Also after a failure, the queues that were deleted until then are declared again.
-        let cleared = self.clear(&claim, &plan, &replaced, &mut replaced_routes).await;
-        replaced_routes.apply(&mut definitions, &mut report);
-        let imported = self.restore_definitions(&claim, &plan, &definitions, &mut report).await;
-        cleared.and(imported).context("the restore is incomplete; repeat the command to complete it")?;
+        self.begin_definitions(&claim, &plan, bindings).await?;
+        let incomplete_restore = "the restore is incomplete; repeat the command to complete it";
+        self.clear(&claim, &plan, &replaced, &last).await.context(incomplete_restore)?;
+        self.restore_definitions(&claim, &plan, &definitions, &mut report).await.context(incomplete_restore)?;
         if !items(&after_queues, "parameters").is_empty() {
             self.restore_definitions(&claim, &plan, &after_queues, &mut report).await?;
         }
@@ -183,11 +179,7 @@ impl Admin {
         // One of the two records must remain until the retained messages and the links are restored too.
         // The record of the definitions can also be the only copy of a deferred binding.
         let keeps_record = has_deferred_bindings || entries.iter().all(|(entry, _)| entry.live.is_empty());
-        // If a deleted queue could not be declared again, both records stay. A repeated command then creates that queue with its
-        // bindings, and does not replace the other queues again.
-        let is_declared = |entry| self.target_of(&plan, entry).is_some_and(|it| self.is_compatible(&plan, entry, &it));
-        let lacks_queue = !replaced.entries().all(is_declared);
-        if !keeps_record && !lacks_queue {
+        if !keeps_record {
             self.end_definitions(&claim, &plan).await?;
         }
         // If the command has exited, the next read fails, and the progress is recorded as for any interruption.
@@ -234,12 +226,10 @@ impl Admin {
             }
         }
         self.restore_definitions(&claim, &plan, &last, &mut report).await?;
-        if !lacks_queue {
-            entries.iter().filter(|_| backup.is_some()).for_each(|(_, record)| _ = incomplete.remove(&record.id.0));
-            self.store_incomplete(&claim, &incomplete).await?;
-            if keeps_record {
-                self.end_definitions(&claim, &plan).await?;
-            }
+        entries.iter().filter(|_| backup.is_some()).for_each(|(_, record)| _ = incomplete.remove(&record.id.0));
+        self.store_incomplete(&claim, &incomplete).await?;
+        if keeps_record {
+            self.end_definitions(&claim, &plan).await?;
         }
         claim.release(self).await;
         tracing::info!("restore completed");

@@ -1,20 +1,20 @@
-//! Keeps a restore from harming what it was not asked to replace: the disks, storage limits, permissions, and the exchanges of a replaced queue.
+//! Keeps a restore from harming what it was not asked to replace: the disks, storage limits and permissions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, ensure};
-use backup::QueueEntry;
 use backup::definitions::items;
 use backup::protocol::{IfExists, Report, RestorePlan};
 use metadata::mqtt::QUEUE_PREFIX;
 use metadata::{AdminOp, Op};
 use queue::QueueId;
 use serde_json::Value;
-use topology::{DestinationKind, ExchangeKind, QueueKind, QueueRecord, Topology, check_binding, values};
+use topology::{QueueKind, check_binding, values};
 
 use super::forecast::removes_more;
 use super::live_queues::text;
-use super::plan::{Replaced, queues_of};
+use super::plan::queues_of;
+use super::replacement::Replaced;
 use crate::Admin;
 use crate::definitions::item_arguments;
 use crate::vhost_storage::VhostSelection;
@@ -22,20 +22,6 @@ use crate::vhost_storage::VhostSelection;
 /// The write-ahead log files that a large restore needs in addition to its messages. The log preallocates one file, and only if there is
 /// room for another. It also keeps two files of entries that are already in stream segments.
 const WORKING_LOG_FILES: u64 = 4;
-
-/// The auto-delete exchanges that the deletion of a queue can delete.
-pub(super) fn dependent_exchanges(topology: &Topology, queue: &QueueRecord) -> BTreeSet<String> {
-    let is_auto_delete = |name: &&str| topology.find_exchange(name).is_some_and(|exchange| exchange.auto_delete);
-    let sources = topology.bindings_to_queue(queue.id).map(|binding| binding.source).filter(is_auto_delete);
-    let (mut found, mut unvisited) = (BTreeSet::new(), Vec::from_iter(sources));
-    while let Some(name) = unvisited.pop() {
-        if found.insert(name.to_owned()) {
-            let bindings = topology.bindings_to(DestinationKind::Exchange, name);
-            unvisited.extend(bindings.map(|binding| binding.source).filter(is_auto_delete));
-        }
-    }
-    found
-}
 
 impl Admin {
     /// Refuses a restore that would raise the disk alarm on a node. The space of replaced messages does not count, because it is freed later.
@@ -189,45 +175,5 @@ impl Admin {
             differs.then(|| (queue.id, removes_more(&planned, &queue.settings)))
         };
         items(document, "queues").iter().filter_map(different).collect()
-    }
-
-    /// Checks that a queue can be deleted, declared with `definition`, and bound again. Returns a note if that changes the routing of
-    /// other queues.
-    pub(super) async fn check_redeclaration(
-        &mut self,
-        entry: &QueueEntry,
-        record: &QueueRecord,
-        definition: &Value,
-        replaced_exchanges: &BTreeSet<(&str, &str)>,
-    ) -> anyhow::Result<Option<String>> {
-        let Some(vhost) = self.node.vhost(&entry.vhost) else { return Ok(None) };
-        let exchanges = dependent_exchanges(&vhost.read(), record);
-        for name in exchanges.iter().filter(|name| !replaced_exchanges.contains(&(&entry.vhost, name))) {
-            ensure!(
-                self.delayed_messages(&entry.vhost, name).await.unwrap_or(0) == 0,
-                "replacing {entry} would delete the auto-delete exchange '{}' with its delayed messages. Stop the queue's consumers, \
-                 or wait for these messages. Nothing has changed",
-                name.escape_debug()
-            );
-        }
-        let topology = vhost.read();
-        if matches!(definition["type"].as_str(), Some("quorum" | "stream")) {
-            for binding in topology.bindings_to_queue(record.id) {
-                ensure!(
-                    topology.find_exchange(binding.source).is_none_or(|it| it.routes_as != ExchangeKind::LocalRandom),
-                    "replacing {entry} would delete its binding to exchange '{}', which routes only to classic queues. Remove that \
-                     binding first. Nothing has changed",
-                    binding.source.escape_debug()
-                );
-            }
-        }
-        let is_hashing = |name: &&str| topology.find_exchange(name).is_some_and(|it| it.kind.name().ends_with("-hash"));
-        let hashing = topology.bindings_to_queue(record.id).map(|binding| binding.source).find(is_hashing);
-        Ok(hashing.map(|name| {
-            format!(
-                "exchange '{}' can map keys to other queues, because {entry} is declared again",
-                name.escape_debug()
-            )
-        }))
     }
 }

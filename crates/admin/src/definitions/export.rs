@@ -5,7 +5,7 @@ use backup::definitions::MQTT_SESSIONS;
 use metadata::Vhost;
 use serde_json::{Map, Value, json};
 use topology::policy::Author;
-use topology::{BindingView, Exchange, Topology, values};
+use topology::{BindingView, Topology, values};
 
 use super::extensions::{MqttExport, add_encoded_arguments};
 use crate::queues::destination_kind;
@@ -48,7 +48,7 @@ impl Admin {
                 mqtt.is_transient(name) || topology.find_queue(name).is_some_and(|it| it.exclusive_owner.is_some())
             };
             export_queues(&topology, is_omitted, &mut queues, push);
-            export_exchanges(&topology, topology.exchanges(), &mut exchanges, push);
+            export_exchanges(&topology, &mut exchanges, push);
             let is_exported = |binding: &BindingView<'_>| {
                 binding.destination_kind != topology::DestinationKind::Queue || !is_omitted(binding.destination)
             };
@@ -122,19 +122,6 @@ fn push_exact(section: &mut Vec<Value>, mut item: Value, arguments: &FieldTable)
     section.push(item);
 }
 
-/// Some exchanges and bindings in the form of [`Admin::export_exact_definitions`], each with its section.
-pub(crate) fn export_exact_routes<'a, 'b>(
-    topology: &Topology,
-    exchanges: impl Iterator<Item = &'a Exchange>,
-    bindings: impl Iterator<Item = BindingView<'b>>,
-) -> Vec<(&'static str, Value)> {
-    let (mut exchange_items, mut binding_items) = (Vec::new(), Vec::new());
-    export_exchanges(topology, exchanges, &mut exchange_items, push_exact);
-    export_bindings(topology, bindings, &mut binding_items, push_exact);
-    let exchanges = exchange_items.into_iter().map(|item| ("exchanges", item));
-    exchanges.chain(binding_items.into_iter().map(|item| ("bindings", item))).collect()
-}
-
 fn export_queues(topology: &Topology, is_omitted: impl Fn(&str) -> bool, out: &mut Vec<Value>, push: Push) {
     for queue in topology.queues().filter(|queue| !is_omitted(&queue.name)) {
         let mut item = json!({
@@ -153,14 +140,9 @@ fn export_queues(topology: &Topology, is_omitted: impl Fn(&str) -> bool, out: &m
     }
 }
 
-fn export_exchanges<'a>(
-    topology: &Topology,
-    exchanges: impl Iterator<Item = &'a Exchange>,
-    out: &mut Vec<Value>,
-    push: Push,
-) {
+fn export_exchanges(topology: &Topology, out: &mut Vec<Value>, push: Push) {
     let own = |name: &str| !name.is_empty() && !name.starts_with("amq.");
-    for exchange in exchanges.filter(|exchange| own(&exchange.name)) {
+    for exchange in topology.exchanges().filter(|exchange| own(&exchange.name)) {
         let item = json!({
             "name": &*exchange.name,
             "vhost": topology.vhost(),

@@ -9,7 +9,7 @@ use topology::auth::{HashAlgorithm, Password, Pattern, Tag};
 use topology::policy::{OPERATOR_POLICY, POLICY};
 use topology::strip_crlf;
 use topology::{
-    BindingPlace, ConnectionId, DECLARED_BY, Declared, ExchangeDeclare, ExchangeKind, Presence, QueueDeclare, values,
+    BindingPlace, ConnectionId, DECLARED_BY, ExchangeDeclare, ExchangeKind, Presence, QueueDeclare, values,
 };
 
 use super::export::not_definitions;
@@ -397,9 +397,13 @@ impl Admin {
         Ok(vec![change(vhost, parameters::set_parameter(&self.node, POLICY, name, &Value::Object(policy))?)])
     }
 
-    /// A queue without `x-queue-type` gets the first of these types that accepts its properties: the one in its `type` field, the
-    /// default type, and classic.
     fn import_queue(&self, item: &Item) -> Result<Vec<Step>, AdminError> {
+        self.queue_steps(item, None)
+    }
+
+    /// A queue without `x-queue-type` gets the first of these types that accepts its properties: the one in its `type` field, the
+    /// default type, and classic. It takes the place of `previous`, if that is set.
+    fn queue_steps(&self, item: &Item, previous: Option<QueueId>) -> Result<Vec<Step>, AdminError> {
         let info = self.vhost_info(text(item, "vhost")?)?;
         let default = info.default_queue_type.as_deref().unwrap_or(self.default_queue_type());
         let (preferred, fallback) = match item.get("type").and_then(Value::as_str) {
@@ -407,10 +411,11 @@ impl Admin {
             Some("classic") => ("classic", default),
             Some(other) => (other, other),
         };
-        self.import_queue_as(item, preferred).or_else(|error| self.import_queue_as(item, fallback).or(Err(error)))
+        let steps = |kind| self.import_queue_as(item, kind, previous);
+        steps(preferred).or_else(|error| steps(fallback).or(Err(error)))
     }
 
-    fn import_queue_as(&self, item: &Item, kind: &str) -> Result<Vec<Step>, AdminError> {
+    fn import_queue_as(&self, item: &Item, kind: &str, previous: Option<QueueId>) -> Result<Vec<Step>, AdminError> {
         let name = strip_crlf(text(item, "name")?);
         let vhost_name = text(item, "vhost")?;
         let vhost = self.node.vhost(vhost_name).ok_or_else(|| AdminError::NoSuchVhost(vhost_name.to_owned()))?;
@@ -436,11 +441,10 @@ impl Admin {
             connection: NOBODY,
         };
         let topology = vhost.read();
-        if topology.find_queue(&name).is_some() {
+        if previous.is_none() && topology.find_queue(&name).is_some() {
             return Ok(vec![Step::Done]);
         }
-        let checked = topology.check_declare_queue(&request)?;
-        debug_assert!(matches!(checked, Declared::New));
+        topology.check_queue_properties(&request)?;
         drop(topology);
         self.node.shards().check_queue_support(&name, &arguments)?;
         let declare = DeclareQueue {
@@ -450,9 +454,10 @@ impl Admin {
             auto_delete: request.auto_delete,
             arguments: arguments.clone(),
         };
-        let op = match request.durable {
-            true => Op::DeclareQueue(declare),
-            false => ClusterOp::DeclareQueue { declare, home: self.node.peers().owner_node(), owner: None }.into(),
+        let op = match (request.durable, previous) {
+            (true, None) => Op::DeclareQueue(declare),
+            (true, Some(previous)) => Op::RecreateQueue { previous, declare },
+            (false, _) => ClusterOp::DeclareQueue { declare, home: self.node.peers().owner_node(), owner: None }.into(),
         };
         let ops = std::iter::once(op).chain(self.queue_state_changes(item, &request)?.into_iter().map(Op::from));
         Ok(ops.map(|op| Step::Change(Change { vhost: vhost_name.into(), op })).collect())
@@ -460,9 +465,15 @@ impl Admin {
 
     /// Checks that a queue could be imported if its name were free.
     pub(crate) fn check_queue_definition(&self, item: &Value) -> Result<(), AdminError> {
+        self.queue_steps(&item.as_object().cloned().unwrap_or_default(), Some(QueueId(0))).map(drop)
+    }
+
+    /// The changes that put a durable queue of a document in the place of `previous`, whose pause it takes over.
+    pub(crate) fn queue_recreation(&self, item: &Value, previous: QueueId) -> Result<Vec<Change>, AdminError> {
         let mut item = item.as_object().cloned().unwrap_or_default();
-        item.insert("name".to_owned(), format!("restore-check-{}", self.node.connections().new_id().0).into());
-        self.import_queue(&item).map(drop)
+        item.remove(backup::definitions::PAUSED);
+        let steps = self.queue_steps(&item, Some(previous))?.into_iter();
+        Ok(steps.filter_map(|step| if let Step::Change(change) = step { Some(change) } else { None }).collect())
     }
 
     fn import_exchange(&self, item: &Item) -> Result<Vec<Step>, AdminError> {

@@ -1,7 +1,5 @@
 //! Validates the frames of a client, and carries them out or translates them into steps.
 
-use std::sync::Arc;
-
 use amqp::{AMQPValue, FieldTable, Name};
 use inboxes::{ProtocolKind, names};
 use queue::Outcome;
@@ -152,24 +150,13 @@ fn send(cx: &mut Context<'_>, frame: &Frame<'_>) -> Result<Handled, Fault> {
 
 /// Declares a `/queue/` destination on its first use, and again after it was deleted. Other frames need not repeat its options.
 fn shared_queue_declaration(
-    cx: &mut Context<'_>,
+    cx: &Context<'_>,
     frame: &Frame<'_>,
     destination: &Destination,
 ) -> Result<Option<Step>, Rejection> {
     let Destination::Queue(name) = destination else { return Ok(None) };
-    if let Some(last) = cx.state.declared.get_mut(name) {
-        if let Some(current) = cx.session.vhost().read().find_queue(name) {
-            if !Arc::ptr_eq(last, current) {
-                *last = Arc::clone(current);
-            }
-            return Ok(None);
-        }
-        // A restore deletes a queue in order to declare it again. The options of this frame would change its definition.
-        if last.durable && cx.session.node().directory().has_restore_claim() {
-            let (auto_delete, arguments) = (last.auto_delete, FieldTable::clone(&last.arguments));
-            let spec = QueueSpec { name: name.clone(), durable: true, auto_delete, arguments, ..QueueSpec::default() };
-            return Ok(Some(Step::Declare { spec: Box::new(spec), is_shared: true }));
-        }
+    if cx.state.declared.contains(name) && cx.session.vhost().read().find_queue(name).is_some() {
+        return Ok(None);
     }
     Ok(Some(Step::Declare { spec: queue_spec(name.clone(), QueueOptions::of(frame, destination)?), is_shared: true }))
 }

@@ -195,8 +195,7 @@ fn fail(cx: &mut Context<'_>, step: &Step, fault: Fault) -> bool {
 fn remember_declared(cx: &mut Context<'_>, name: Name) {
     if cx.state.declared.len() >= PRUNE_DECLARED_FROM && cx.state.declared.len().is_power_of_two() {
         let topology = cx.session.vhost().read();
-        cx.state.declared.retain(|queue, _| topology.find_queue(queue).is_some());
+        cx.state.declared.retain(|queue| topology.find_queue(queue).is_some());
     }
-    let record = cx.session.vhost().read().find_queue(&name).cloned();
-    cx.state.declared.extend(record.map(|record| (name, record)));
+    cx.state.declared.insert(name);
 }

@@ -1,6 +1,6 @@
 //! The state of a STOMP connection, and the frames that the server writes.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 
 use amqp::{Name, Outbox, Properties};
@@ -8,7 +8,6 @@ use queue::Message;
 use session::{Refusal, Session};
 use stomp::options::AckMode;
 use stomp::{FRAME_END, FrameWriter, Heartbeats, Rejection, SUPPORTED_VERSIONS, Version, convert};
-use topology::QueueRecord;
 
 use super::receipts::Receipts;
 use super::settings::StompSettings;
@@ -70,8 +69,8 @@ pub(super) struct State {
     pub(super) is_frame_prepared: bool,
     /// The current frame is a SEND that was begun without an alarm. It is completed, because its buffer cannot be evicted.
     pub(super) is_send_begun: bool,
-    /// The `/queue/` destinations that this connection has declared, each with the record that it saw last.
-    pub(super) declared: HashMap<Name, Arc<QueueRecord>>,
+    /// The `/queue/` destinations that this connection has declared.
+    pub(super) declared: HashSet<Name>,
     pub(super) receipts: Receipts,
     pub(super) subscriptions: Subscriptions,
     pub(super) transactions: Transactions,
@@ -90,7 +89,7 @@ impl State {
             current_receipt: None,
             is_frame_prepared: false,
             is_send_begun: false,
-            declared: HashMap::new(),
+            declared: HashSet::new(),
             receipts: Receipts::default(),
             subscriptions: Subscriptions::default(),
             transactions: Transactions::default(),

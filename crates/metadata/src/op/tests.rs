@@ -71,6 +71,10 @@ pub(super) fn op() -> impl Strategy<Value = Op> {
             })
         ),
         any::<u64>().prop_map(|id| Op::DeleteQueue { id: QueueId(id) }),
+        (any::<u64>(), name(), any::<bool>(), table()).prop_map(|(previous, name, auto_delete, arguments)| {
+            let declare = DeclareQueue { id: QueueId(0), shard: ShardId(3), name, auto_delete, arguments };
+            Op::RecreateQueue { previous: QueueId(previous), declare }
+        }),
         (any::<u64>(), any::<u32>(), name()).prop_map(|(id, shard, exchange)| Op::DeclareDelays {
             id: QueueId(id),
             shard: ShardId(shard),

@@ -118,6 +118,12 @@ impl ReplicatedMetadata {
                 Op::DeclareDelays { .. } => {
                     vhost.read().delays_of(name).map(|_| Op::DeleteExchange { name: name.into(), if_unused: false })
                 }
+                // The change itself deletes this predecessor, and keeps its bindings.
+                Op::RecreateQueue { previous, .. }
+                    if vhost.read().find_queue(name).is_some_and(|it| it.id == previous) =>
+                {
+                    None
+                }
                 _ => vhost.read().find_queue(name).map(|predecessor| Op::DeleteQueue { id: predecessor.id }),
             });
             if let Some(op) = deletion {
@@ -163,7 +169,7 @@ impl ReplicatedMetadata {
         tracing::error!(entry = %index, "a metadata change was lost to corruption; check exchanges, bindings, users and policies");
         let items = Items::new(left).into_iter().flatten();
         for (place, (.., mut change)) in (0..).zip(items.map_while(Result::ok)) {
-            let Op::DeclareQueue(declare) = &mut change.op else { continue };
+            let (Op::DeclareQueue(declare) | Op::RecreateQueue { declare, .. }) = &mut change.op else { continue };
             let id = QueueId(index.0 << PLACE_BITS | place);
             // The orphan stays, because corruption can have changed the type, and with it the ID, of the declared queue.
             let orphan = orphans.get(&id).or_else(|| orphans.get(&id.of_stream()));

@@ -95,7 +95,7 @@ impl Additions {
                 self.set("exchanges", vhost, &[name], None);
                 self.remove_bindings(vhost, "exchange", name);
             }
-            Op::DeclareQueue(queue) => {
+            Op::DeclareQueue(queue) | Op::RecreateQueue { declare: queue, .. } => {
                 let item = json!({
                     "vhost": vhost, "name": queue.name, "durable": true, "auto_delete": queue.auto_delete,
                     "arguments": values::object(&queue.arguments),

@@ -47,6 +47,11 @@ impl StoredQueues {
 
     /// A declaration in the log has its ID from its position.
     fn add(&mut self, change: &Change, position: Option<QueueId>) {
+        if let Op::DeleteQueue { id } | Op::RecreateQueue { previous: id, .. } = &change.op
+            && let Some(key) = self.names.remove(&declaration_of(*id))
+        {
+            self.shards.remove(&key);
+        }
         if let Some((name, id, shard)) = change.op.new_queue() {
             let key = (Box::from(&*change.vhost), Box::from(name));
             if !self.shards.contains_key(&key) {
@@ -54,16 +59,14 @@ impl StoredQueues {
                 self.names.insert(declaration_of(position.unwrap_or(id)), key);
             }
         }
-        match &change.op {
-            Op::DeleteQueue { id } => _ = self.names.remove(&declaration_of(*id)).map(|key| self.shards.remove(&key)),
-            Op::Admin(op) => match &**op {
+        if let Op::Admin(op) = &change.op {
+            match &**op {
                 AdminOp::DeleteVhost => self.shards.retain(|(vhost, _), _| **vhost != *change.vhost),
                 AdminOp::SetParameter { component, name, value } if **component == *PLACEMENT => {
                     self.placement.add(name, &serde_json::from_str(value).unwrap_or_default());
                 }
                 _ => {}
-            },
-            _ => {}
+            }
         }
     }
 }

@@ -1,10 +1,9 @@
 //! Declaring, purging and deleting queues.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use amqp::{AMQPValue, MethodId, Name, ReplyCode};
-use inboxes::{MetadataInput, ReplyTo, names};
+use inboxes::names;
 use metadata::{ClusterOp, DeclareQueue, Happened};
 use queue::{Counts, Op, QueueId};
 use topology::auth::{Permission, Resource, Tag};
@@ -21,11 +20,6 @@ use crate::request::{DeclareMode, DeleteQueueSpec, QueueSpec};
 /// The argument of a passive declaration that sends all later publishes of the channel to that queue, without routing. `warrenmq
 /// migrate` uses it to keep the original exchange and routing key of the messages that it moves.
 const MOVES_HERE: &str = "x-moves-here";
-
-/// How often a declaration that waits for a restore checks its progress.
-const RESTORE_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// After this many polls, the declaration is repeated. That detects a restore whose node has failed, but reads all its records.
-const MAX_RESTORE_POLLS: usize = 100;
 
 /// Determines the name and type of a declared queue, and checks the user's permissions.
 pub(crate) fn authorize(cx: &Context, permissions: &mut Permissions, mut spec: QueueSpec) -> Result<QueueDeclaration> {
@@ -97,35 +91,11 @@ pub(crate) fn declare(cx: &mut Context, channel: u16, declaration: Box<QueueDecl
         cx.ask_shard(channel, Pending::CountDeclared(declaration), cx.node.shards().slot(&record), declared);
     } else {
         let op = creation(cx, &request)?;
-        if cx.node.is_replacing_queue(cx.vhost().name(), request.name) {
-            await_restore(cx, channel, declaration);
-            return Ok(());
-        }
         cx.node.counters().churn.count(Happened::QueueCreated);
         cx.change(channel, op, Pending::CreateQueue(declaration));
     }
     cx.node.counters().churn.count(Happened::QueueDeclared);
     Ok(())
-}
-
-/// Repeats a declaration when the running restore has created its queues and bindings, or has ended. The restored messages would otherwise
-/// get the client's arguments, which the restore has not checked, and the client's next messages would have no route.
-fn await_restore(cx: &mut Context, channel: u16, declaration: Box<QueueDeclaration>) {
-    let node = Arc::clone(&cx.node);
-    let (token, handle) =
-        (cx.channels.begin(channel, Pending::RedeclareQueue(declaration)), Arc::downgrade(&cx.handle));
-    tokio::spawn(async move {
-        for _ in 0..MAX_RESTORE_POLLS {
-            tokio::time::sleep(RESTORE_POLL_INTERVAL).await;
-            let is_pending = node.directory().has_restore_claim() && node.directory().has_pending_definitions();
-            if !is_pending || handle.strong_count() == 0 {
-                break;
-            }
-        }
-        if let Some(handle) = handle.upgrade() {
-            node.metadata().send(MetadataInput::Barrier(ReplyTo { handle, token }));
-        }
-    });
 }
 
 fn find_existing(cx: &Context, request: &QueueDeclare<'_>) -> Result<Option<Arc<QueueRecord>>, Refusal> {

@@ -65,7 +65,7 @@ impl ShardContext {
     /// A queue was declared. The caller holds the topology's lock, so the creation precedes the ops of all clients.
     pub fn queue_created(&self, vhost: &Arc<Vhost>, record: &Arc<QueueRecord>) {
         self.remember_dead_lettering(vhost, record);
-        if has_groups_or_rate(&record.settings.limits.dispatch) {
+        if record.is_paused || has_groups_or_rate(&record.settings.limits.dispatch) {
             // Another node may have created the queue already, and the inter-node protocol does not carry these settings.
             self.mark_settings_changed(record);
         }
