@@ -275,6 +275,19 @@ impl Op {
         }
     }
 
+    /// The name of the durable or transient queue that it declares. Queue limits apply to these changes.
+    #[must_use]
+    pub fn declared_queue(&self) -> Option<&str> {
+        match self {
+            Self::DeclareQueue(declare) => Some(&declare.name),
+            Self::Cluster(change) => match &**change {
+                ClusterOp::DeclareQueue { declare, .. } => Some(&declare.name),
+                _ => None,
+            },
+            _ => None,
+        }
+    }
+
     /// The method that asks for it.
     #[must_use]
     pub fn method(&self) -> MethodId {

@@ -363,3 +363,15 @@ fn a_dry_run_reports_a_binding_to_a_queue_that_is_now_exclusive() {
         assert!(fails(restore(&node, &path, options)).contains("exclusive"));
     }
 }
+
+#[test]
+fn an_empty_queue_beyond_the_queue_limit_is_reported() {
+    let (source, target) = (Node::start(), Node::start_with("cluster_queue_limit = 1\n"));
+    for name in ["one", "two"] {
+        declare(&source, name, FieldTable::default());
+    }
+    let path = back_up(&source);
+    for options in [&["--dry-run"][..], &[]] {
+        assert!(fails(restore(&target, &path, options)).contains("limit"));
+    }
+}

@@ -1,7 +1,7 @@
 //! Definitions that become what a node has.
 
 use amqp::FieldTable;
-use metadata::{AdminOp, Binding, Change, ClusterOp, DeclareQueue, Op, USER_LIMITS, VHOST_LIMITS, VhostInfo};
+use metadata::{AdminOp, Applied, Binding, Change, ClusterOp, DeclareQueue, Op, USER_LIMITS, VHOST_LIMITS, VhostInfo};
 use queue::QueueId;
 use serde_json::{Map, Value};
 use shovel::{SHOVEL, check_shovel};
@@ -27,6 +27,9 @@ const WITHOUT_VHOST: [&str; 3] = ["users", "vhosts", "global_parameters"];
 const NO_SAFE_ORDER: &str = "policies are set one at a time, and in every order a queue would briefly have a stricter limit that \
     drops messages. Correct any invalid policy, which may be an exemption. Otherwise give the changed policies new names, and \
     delete the old ones after the import";
+
+/// Why a valid queue is not imported.
+const QUEUE_LIMIT: &str = "the max-queues limit of its vhost, or cluster_queue_limit, is reached";
 
 /// An item of the document.
 type Item = Map<String, Value>;
@@ -224,8 +227,12 @@ impl Admin {
                 }
             }
         }
-        for ((label, problem), result) in labels.iter().zip(self.link.changes(changes).await) {
+        let queues = Vec::from_iter(changes.iter().map(declared_queue));
+        for (((label, problem), queue), result) in labels.iter().zip(queues).zip(self.link.changes(changes).await) {
+            let is_missing = || queue.as_ref().is_some_and(|(vhost, name)| self.find_queue(vhost, name).is_err());
             match (result, problem) {
+                // The metadata leader turns a declaration beyond a queue limit into an empty change.
+                (Ok(Applied::Unchanged), _) if is_missing() => report.failed(label, QUEUE_LIMIT),
                 (Ok(_), None) => report.imported += 1,
                 (Ok(_), Some(problem)) => report.failed(label, problem),
                 (Err(exception), _) => report.failed(label, exception.text),
@@ -559,6 +566,11 @@ impl Admin {
         let op = if to_queue { Op::BindQueue(binding) } else { Op::BindExchange(binding) };
         Ok(vec![Step::Change(Change { vhost: vhost_name.into(), op })])
     }
+}
+
+/// The virtual host and the name of the queue that a change declares.
+fn declared_queue(change: &Change) -> Option<(Box<str>, Box<str>)> {
+    change.op.declared_queue().map(|name| (change.vhost.clone(), name.into()))
 }
 
 fn change(vhost: &str, op: AdminOp) -> Step {

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use metadata::{ClusterOp, Directory, Op};
+use metadata::{Directory, Op};
 
 use crate::settings::Limits;
 
@@ -14,22 +14,10 @@ use crate::settings::Limits;
 #[derive(Debug, Default)]
 pub(super) struct DeclaredQueues(BTreeSet<(Box<str>, Box<str>)>);
 
-/// The queue that a change declares.
-fn declared(op: &Op) -> Option<&str> {
-    match op {
-        Op::DeclareQueue(declare) => Some(&declare.name),
-        Op::Cluster(change) => match &**change {
-            ClusterOp::DeclareQueue { declare, .. } => Some(&declare.name),
-            _ => None,
-        },
-        _ => None,
-    }
-}
-
 impl DeclaredQueues {
     /// Whether a change may be proposed: any but the declare of a queue for which there is no room.
     pub(super) fn admit(&mut self, directory: &Directory, limits: Limits, vhost: &str, op: &Op) -> bool {
-        let Some(name) = declared(op) else { return true };
+        let Some(name) = op.declared_queue() else { return true };
         let Some(found) = directory.vhost(vhost) else { return true };
         if limits.queues.or(found.limits().max_queues).is_none() {
             return true;
@@ -51,7 +39,7 @@ impl DeclaredQueues {
     /// A change has come back from the log.
     pub(super) fn applied(&mut self, vhost: &str, op: &Op) {
         if !self.0.is_empty()
-            && let Some(name) = declared(op)
+            && let Some(name) = op.declared_queue()
         {
             self.0.remove(&(Box::from(vhost), Box::from(name)));
         }
