@@ -71,7 +71,7 @@ fn many_queues_before_a_dead_letter_cycle_do_not_inflate_the_count_at_a_length_l
     let exchange = || ("x-dead-letter-exchange", text("amq.topic"));
     let node = start(table([("x-max-length", AMQPValue::LongInt(20)), exchange()]));
     let mut client = Wire::open(&node);
-    for number in 0..300 {
+    for number in 0..2000 {
         client.send(queue_bind("q", "amq.topic", &format!("{number}.*")).with(|m| m.nowait = true));
     }
     client.call(queue_bind("q", "amq.topic", "last"));

@@ -40,6 +40,45 @@ fn overlap(one: &str, other: &str) -> bool {
     agree(one.split('.'), other.split('.')) && agree(one.rsplit('.'), other.rsplit('.'))
 }
 
+/// The words before the first wildcard, each followed by a dot.
+fn literal_part<'a>(words: impl Iterator<Item = &'a str>) -> String {
+    words.take_while(|word| !matches!(*word, "*" | "#")).flat_map(|word| [word, "."]).collect()
+}
+
+/// Binding keys by their literal start and by their literal end. Two patterns overlap only if, at both ends, one literal part
+/// continues the other.
+#[derive(Default)]
+struct KeyIndex([BTreeMap<String, Vec<String>>; 2]);
+
+impl KeyIndex {
+    fn parts(key: &str) -> [String; 2] {
+        [literal_part(key.split('.')), literal_part(key.rsplit('.'))]
+    }
+
+    fn insert(&mut self, key: &str) {
+        for (index, part) in self.0.iter_mut().zip(Self::parts(key)) {
+            index.entry(part).or_default().push(key.to_owned());
+        }
+    }
+
+    /// Returns at least the keys that overlap with `key`. It uses the end of `key` that selects fewer.
+    fn candidates(&self, key: &str) -> Vec<&str> {
+        let mut fewest: Option<Vec<&[String]>> = None;
+        for (index, part) in self.0.iter().zip(Self::parts(key)).filter(|(_, part)| !part.is_empty()) {
+            let ends = part.match_indices('.').map(|(at, _)| at + 1).filter(|&end| end < part.len());
+            let shorter = std::iter::once(0).chain(ends).filter_map(|end| index.get(&part[..end]));
+            let longer = index.range(part.clone()..).take_while(|(other, _)| other.starts_with(part.as_str()));
+            let found: Vec<&[String]> = shorter.chain(longer.map(|(_, keys)| keys)).map(Vec::as_slice).collect();
+            let count = |groups: &[&[String]]| groups.iter().map(|keys| keys.len()).sum::<usize>();
+            if fewest.as_deref().is_none_or(|other| count(&found) < count(other)) {
+                fewest = Some(found);
+            }
+        }
+        let groups = fewest.unwrap_or_else(|| self.0[0].values().map(Vec::as_slice).collect());
+        groups.into_iter().flatten().map(String::as_str).collect()
+    }
+}
+
 /// The bindings of an exchange.
 #[derive(Default)]
 struct Table {
@@ -49,14 +88,20 @@ struct Table {
     alternate: Option<Box<str>>,
     /// The destinations by binding key. Without `uses_keys`, the only key is [`ANY_KEY`].
     destinations: BTreeMap<String, Vec<Hop>>,
+    keys: KeyIndex,
     /// The binding keys that have wildcards.
-    patterns: BTreeSet<String>,
+    patterns: KeyIndex,
 }
 
 impl Table {
     fn bind(&mut self, key: &str, destination: Hop) {
         let key = if self.uses_keys { key } else { ANY_KEY };
-        self.patterns.extend(is_pattern(key).then(|| key.to_owned()));
+        if !self.destinations.contains_key(key) {
+            self.keys.insert(key);
+            if is_pattern(key) {
+                self.patterns.insert(key);
+            }
+        }
         self.destinations.entry(key.to_owned()).or_default().push(destination);
     }
 }
@@ -199,17 +244,18 @@ impl<'a> Copies<'a> {
         // Each case is the most specific binding key that the message matches.
         let mut cases = vec![key];
         if is_pattern(key) {
-            self.steps += table.destinations.len();
+            cases = table.keys.candidates(key);
+            self.steps += cases.len();
             let is_relevant = |hop: &Hop| self.targets.contains(hop) || self.upstream.contains(hop);
-            let bound = table.destinations.iter().filter(|(it, hops)| overlap(key, it) && hops.iter().any(is_relevant));
-            cases = bound.map(|(it, _)| it.as_str()).collect();
+            cases.retain(|it| overlap(key, it) && table.destinations[*it].iter().any(is_relevant));
         }
         for case in cases {
-            self.steps += table.patterns.len();
+            let patterns = if case == ANY_KEY { Vec::new() } else { table.patterns.candidates(case) };
+            self.steps += patterns.len();
             if self.steps > MAX_STEPS {
                 break;
             }
-            let patterns = table.patterns.iter().map(String::as_str).filter(|it| case != ANY_KEY && overlap(case, it));
+            let patterns = patterns.into_iter().filter(|it| overlap(case, it));
             let hops: BTreeSet<&Hop> =
                 patterns.chain([case]).filter_map(|it| table.destinations.get(it)).flatten().collect();
             let narrowed = if case == ANY_KEY { key } else { case };
@@ -224,5 +270,31 @@ impl<'a> Copies<'a> {
             self.known.insert(state, most);
         }
         most
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_index_finds_all_overlapping_keys() {
+        let words = ["a", "ab", "", "*", "#"];
+        let mut keys = Vec::from_iter(words.map(str::to_owned));
+        for _ in 0..2 {
+            let longer = Vec::from_iter(keys.iter().flat_map(|key| words.map(|word| format!("{key}.{word}"))));
+            keys.extend(longer);
+        }
+        let mut index = KeyIndex::default();
+        for key in &keys {
+            index.insert(key);
+        }
+        for key in &keys {
+            let candidates = index.candidates(key);
+            for other in keys.iter().filter(|other| overlap(key, other)) {
+                assert!(candidates.contains(&other.as_str()), "{key} and {other}");
+            }
+        }
+        assert!(!index.candidates("a.#").contains(&"ab.#") && !index.candidates("#.a").contains(&"#.ab"));
     }
 }
