@@ -80,7 +80,7 @@ impl fmt::Debug for PausedResponder {
 #[derive(Debug, Default)]
 pub struct DirectReplies {
     requesters: RwLock<FxHashMap<ReplyKey, Requester>>,
-    questions: Mutex<Questions>,
+    queries: Mutex<Queries>,
     drops: Mutex<Drops>,
 }
 
@@ -92,14 +92,14 @@ struct Drops {
 
 /// The unanswered queries to other nodes.
 #[derive(Debug, Default)]
-struct Questions {
+struct Queries {
     next: u64,
-    open: FxHashMap<u64, RequesterQuestion>,
+    open: FxHashMap<u64, RequesterQuery>,
 }
 
 /// Asks another node whether one of its requesters exists. It answers when that requester does not pause its responders.
 #[derive(Debug)]
-pub struct RequesterQuestion {
+pub struct RequesterQuery {
     /// The node that is asked.
     pub node: MemberId,
     /// The requester's key.
@@ -139,18 +139,18 @@ impl DirectReplies {
     }
 
     /// Records a query to another node, and returns its number.
-    pub fn ask(&self, question: RequesterQuestion) -> u64 {
-        let mut questions = self.questions.lock();
-        questions.next += 1;
-        let number = questions.next;
-        questions.open.insert(number, question);
+    pub fn ask(&self, query: RequesterQuery) -> u64 {
+        let mut queries = self.queries.lock();
+        queries.next += 1;
+        let number = queries.next;
+        queries.open.insert(number, query);
         number
     }
 
     /// Another node has answered, or is unreachable.
     pub fn answered(&self, number: u64, exists: bool) {
-        let question = self.questions.lock().open.remove(&number);
-        if let Some(RequesterQuestion { reply_to, token, .. }) = question {
+        let query = self.queries.lock().open.remove(&number);
+        if let Some(RequesterQuery { reply_to, token, .. }) = query {
             let found = Reply::Counts(Counts {
                 ready: 0,
                 unacked: 0,
@@ -164,10 +164,10 @@ impl DirectReplies {
     }
 
     /// The unanswered queries to a node, with their numbers.
-    pub fn questions_to(&self, node: MemberId) -> Vec<(u64, ReplyKey)> {
-        let questions = self.questions.lock();
-        let to_node = questions.open.iter().filter(|(_, question)| question.node == node);
-        to_node.map(|(&number, question)| (number, question.key)).collect()
+    pub fn queries_to(&self, node: MemberId) -> Vec<(u64, ReplyKey)> {
+        let queries = self.queries.lock();
+        let to_node = queries.open.iter().filter(|(_, query)| query.node == node);
+        to_node.map(|(&number, query)| (number, query.key)).collect()
     }
 
     /// Whether the responders of this requester must pause.

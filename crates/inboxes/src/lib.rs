@@ -29,7 +29,7 @@ pub use description::{
     ChannelDescription, ClientProperties, ConnectionInfo, ConsumerDescription, Description, ProtocolKind, unmapped,
 };
 pub use direct_replies::{
-    ADDRESS_PREFIX, DirectReplies, PausedResponder, ReplyConsumer, ReplyKey, Requester, RequesterQuestion,
+    ADDRESS_PREFIX, DirectReplies, PausedResponder, ReplyConsumer, ReplyKey, Requester, RequesterQuery,
 };
 pub use feature_level::FeatureLevel;
 pub use forwarding::{Request, ShardAddress, ShardSlot};

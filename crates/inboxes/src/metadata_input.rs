@@ -74,7 +74,7 @@ pub enum Progress {
     /// The sender's applied index. It goes to the leader immediately, and to the other nodes periodically.
     Applied(u64),
     /// To the leader: requests a lease, and reports the applied index.
-    Question { asked_at_us: u64, applied: u64 },
+    LeaseRequest { asked_at_us: u64, applied: u64 },
     /// From the leader: the metadata up to `applied` was current at the time of the request.
     Lease { asked_at_us: u64, applied: u64 },
     /// From the leader: all lease holders have applied the entries up to this index.

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use amqp::{MethodId, Properties, PropertiesBuilder, ReplyCode};
-use inboxes::{Event, ReplyKey, RequesterQuestion};
+use inboxes::{Event, ReplyKey, RequesterQuery};
 use queue::{Message, Token};
 use replication::NodeMessage;
 use shards::Record;
@@ -147,7 +147,7 @@ fn query_remote(cx: &Context, key: ReplyKey, token: Token) {
     let Some(node) = peers.issuers_of(key).first().copied() else {
         return cx.handle.mailbox.send(Event::Reply { token, reply: queue::Reply::Gone });
     };
-    let number = cx.node.direct_replies().ask(RequesterQuestion { node, key, reply_to: Arc::clone(&cx.handle), token });
+    let number = cx.node.direct_replies().ask(RequesterQuery { node, key, reply_to: Arc::clone(&cx.handle), token });
     peers.send(node, &NodeMessage::IsRequester { number, key: key.0 });
     // If the inter-node connection was lost before the request was recorded, nothing else answers it.
     if !peers.connected().contains(&node) {

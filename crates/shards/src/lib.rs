@@ -2,7 +2,7 @@
 //!
 //! [`Shards`] provides access to them, and publishers collect their batches in a [`Staging`].
 //!
-//! A durable shard is a Raft group. Each node has a `Replica`, which applies committed entries. The leader assigns
+//! A durable shard is a Raft group. Each node that stores it has a `Replica`, which applies committed entries. The leader assigns
 //! messages to consumers. The other nodes are *forwarders*: they send their clients' batches to the leader and pass its
 //! events back. An in-memory queue is always led by the node where it was declared, and other nodes reach it in the
 //! same way.

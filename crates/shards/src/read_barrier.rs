@@ -1,6 +1,6 @@
 //! A read barrier for stream consumers.
 //!
-//! A consumer reads the replica of its own node, which can be behind the leader. A start position that is relative to the end of the stream is
+//! The replica of a consumer's node can be behind the leader. A start position that is relative to the end of the stream is
 //! resolved only after that replica has applied everything that was confirmed before the subscription.
 
 use std::time::Duration;

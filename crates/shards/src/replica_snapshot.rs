@@ -20,7 +20,7 @@ use stream::State;
 use topology::ShardId;
 
 use crate::streams::appends;
-use crate::streams::states::{StreamStates, put_in_front, states_of, streams_of, take_off};
+use crate::streams::states::{StreamStates, prepend_states, split_states, states_of, streams_of};
 
 /// The state of a replica that was read from disk.
 #[derive(Debug, Default)]
@@ -57,7 +57,7 @@ pub(crate) fn checkpoint_path(dir: &Path, shard_id: ShardId) -> PathBuf {
 /// Reads the checkpoint. Without a readable one, the staged chunks are fetched again.
 fn read_checkpoint(store: &Store, shard_id: ShardId) -> StreamStates {
     let bytes = store.fs().read(&checkpoint_path(store.dir(), shard_id)).unwrap_or_default();
-    take_off(&bytes).map(|(states, _)| states).unwrap_or_default()
+    split_states(&bytes).map(|(states, _)| states).unwrap_or_default()
 }
 
 /// Deletes the checkpoint, if there is one.
@@ -104,7 +104,7 @@ pub(crate) fn install_incoming(fs: &dyn FileSystem, dir: &Path, shard_id: ShardI
 pub fn encode(shard: &Shard, runs: &Runs, streams: &StreamStates, applied: u64) -> Vec<u8> {
     let mut out = runs.encode();
     out.extend_from_slice(&snapshot::encode(shard, applied));
-    put_in_front(streams, out)
+    prepend_states(streams, out)
 }
 
 /// Decodes a snapshot, and gives each queue its `settings`.
@@ -120,7 +120,7 @@ pub fn decode(bytes: &[u8], settings: impl Fn(QueueId) -> Settings) -> Option<Re
 
 /// Reads the stream positions, the last batches, the applied index and the queues.
 pub(crate) fn decode_parts(bytes: &[u8]) -> Option<(StreamStates, Runs, u64, Vec<SavedQueue>)> {
-    let (streams, bytes) = take_off(bytes)?;
+    let (streams, bytes) = split_states(bytes)?;
     let (runs, queues) = Runs::decode(bytes)?;
     let (applied, saved) = snapshot::decode(queues)?;
     Some((streams, runs, applied, saved))
@@ -133,13 +133,13 @@ pub(crate) fn decode_parts(bytes: &[u8]) -> Option<(StreamStates, Runs, u64, Vec
 /// The checkpoint cannot be written.
 pub fn checkpoint_streams(fs: &dyn FileSystem, from: &Path, to: &Path, shard_id: ShardId) -> Result<(), StorageError> {
     // The positions have their own checksum, so they survive corruption in the rest of a snapshot.
-    let read = |path: PathBuf| Some(take_off(&storage::read_checksummed(fs, &path).ok()?)?.0);
+    let read = |path: PathBuf| Some(split_states(&storage::read_checksummed(fs, &path).ok()?)?.0);
     let files = [path(from, shard_id), checkpoint_path(from, shard_id)];
     let positions: BTreeMap<QueueId, State> = files.into_iter().filter_map(read).flatten().collect();
     if positions.is_empty() {
         return Ok(());
     }
-    let bytes = put_in_front(&positions.into_iter().collect(), Vec::new());
+    let bytes = prepend_states(&positions.into_iter().collect(), Vec::new());
     snapshot::store_at(fs, to, &checkpoint_path(to, shard_id), &bytes)
 }
 
@@ -193,7 +193,7 @@ pub fn restore_all(
 /// Recovers a replica, and retains the files that it needs. The whole log of a sole replica is committed.
 ///
 /// # Errors
-/// A damaged snapshot, or messages that are gone: the replica has to come from the others, if there are any.
+/// The snapshot is corrupt, or messages are missing. The replica must then be copied from other nodes, if any exist.
 fn restore(
     store: &Store,
     shard_id: ShardId,
@@ -233,10 +233,10 @@ fn restore(
     restored.staged = restore_streams(store, shard_id, &restored.streams, is_replicated)
         .map_err(|error| error.downcast().unwrap_or_else(StorageError::io("read", store.dir())))?;
     if store.accepts_damage() {
-        appends::forget_young(store, shard_id, restored.applied)?;
+        appends::delete_newer_streams(store, shard_id, restored.applied)?;
         restored = skip_corruption(store, shard_id, restored, kept_streams)?;
     } else if is_sole_replica {
-        appends::forget_young(store, shard_id, restored.applied)?;
+        appends::delete_newer_streams(store, shard_id, restored.applied)?;
         let Restored { shard, runs, applied, streams, .. } = &mut restored;
         let stored = std::mem::replace(applied, durable::replay_own(store, shard_id, *applied, shard, runs)?);
         appends::replay(store, shard_id, shard, stored, *applied)?;
@@ -352,7 +352,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_replica_comes_back_and_a_changed_byte_is_found() {
+    fn a_snapshot_decodes_to_itself_and_corruption_is_detected() {
         let mut shard = Shard::new();
         shard.restore(QueueId(5), Machine::new(QueueId(5), follower_settings()));
         let mut runs = Runs { batches: [(7, 8), (9, 10)].into_iter().collect(), ..Runs::default() };
@@ -363,7 +363,7 @@ mod tests {
         runs.results.record(batch, BatchResult::Rejected { first: 1, last: 2 });
         runs.results.record(batch, BatchResult::Removed { token: Token(3), messages: 4 });
         let bytes = encode(&shard, &runs, &Vec::new(), 77);
-        let restored = decode(&bytes, |_| follower_settings()).expect("it is whole");
+        let restored = decode(&bytes, |_| follower_settings()).expect("the snapshot is intact");
         assert_eq!((restored.applied, &restored.runs, restored.shard.len()), (77, &runs, 1));
         for at in 0..bytes.len() {
             let mut bad = bytes.clone();

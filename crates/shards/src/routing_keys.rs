@@ -28,7 +28,7 @@ pub fn sender_selected<'a>(headers: RawTable<'a>, name: &str, keys: &mut Vec<&'a
     }
 }
 
-/// Blind copies are not shown to those who get the message.
+/// Removes the `BCC` header, which consumers must not see.
 pub fn without_bcc(properties: Properties<'_>) -> Vec<u8> {
     let mut writer = TableWriter::new();
     writer.copy_without(properties.headers().unwrap_or_default(), &["BCC"]);

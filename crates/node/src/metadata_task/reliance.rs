@@ -41,7 +41,7 @@ impl ReplicatedMetadata {
                     }
                 }
             }
-            Progress::Question { asked_at_us, applied } if self.leads => {
+            Progress::LeaseRequest { asked_at_us, applied } if self.leads => {
                 self.note_holder(from, Index(applied));
                 self.holders.asked(from, Duration::from_micros(asked_at_us));
             }
@@ -103,7 +103,7 @@ impl ReplicatedMetadata {
         }
         if self.leader.is_some() && self.lease.must_ask(now, lease, || self.shards.metadata().take_relied_on()) {
             let asked_at_us = u64::try_from(now.as_micros()).unwrap_or(u64::MAX);
-            self.tell_leader(Progress::Question { asked_at_us, applied: applied.0 });
+            self.tell_leader(Progress::LeaseRequest { asked_at_us, applied: applied.0 });
         }
     }
 

@@ -141,7 +141,7 @@ impl Driver {
         peers.send(member, &membership.introduction(name));
         membership.formation().announce(|state| peers.send(member, &state));
         // Queries on the previous link may have been lost.
-        for (number, ReplyKey(key)) in self.direct_replies.questions_to(member) {
+        for (number, ReplyKey(key)) in self.direct_replies.queries_to(member) {
             peers.send(member, &NodeMessage::IsRequester { number, key });
         }
         groups.with_node(|node, now| node.link_up(member, now));
@@ -160,7 +160,7 @@ impl Driver {
         tracing::warn!(node = name, %member, closed_by_peer, "node down: the inter-node connection is gone");
         self.groups.with_node(|node, now| node.link_down(member, closed_by_peer, now));
         self.membership.formation().link_down(*node);
-        for (number, _) in self.direct_replies.questions_to(member) {
+        for (number, _) in self.direct_replies.queries_to(member) {
             self.direct_replies.answered(number, false);
         }
         self.groups.table().broadcast(|| ShardInput::Link { member, is_up: false });

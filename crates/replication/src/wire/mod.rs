@@ -82,7 +82,7 @@ impl PeerRequest {
 
 /// A message between nodes.
 #[derive(Debug)]
-#[expect(missing_docs, reason = "the text of a variant says what its fields are")]
+#[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum NodeMessage {
     /// From a forwarder to a shard's leader.
     ToLeader { shard: ShardAddress, session: u64, request: Request },
@@ -92,7 +92,7 @@ pub enum NodeMessage {
     Changes(Bytes),
     /// The sender's state in cluster formation.
     Formation(Bytes),
-    /// The sender's run, resource alarms and feature level, the levels that it knows of other nodes, and the run histories
+    /// The sender's incarnation (`run`), resource alarms and feature level, the levels that it knows of other nodes, and the run histories
     /// that it knows, both by member id.
     NodeStatus {
         run: u64,
@@ -100,7 +100,7 @@ pub enum NodeMessage {
         level: FeatureLevel,
         others: Vec<(u64, FeatureLevel)>,
         histories: Vec<(u64, RunHistory)>,
-        /// The sender has received the cluster's metadata. Older nodes do not say.
+        /// The sender has received the cluster's metadata. Older nodes do not report it.
         has_data: bool,
         /// The free space of the sender's data directory. Older nodes do not report it.
         free_bytes: Option<u64>,
@@ -215,7 +215,7 @@ impl NodeMessage {
             Self::Progress(progress) => {
                 let (kind, numbers) = match *progress {
                     Progress::Applied(index) => (7, [Some(index), None]),
-                    Progress::Question { asked_at_us, applied } => (8, [Some(asked_at_us), Some(applied)]),
+                    Progress::LeaseRequest { asked_at_us, applied } => (8, [Some(asked_at_us), Some(applied)]),
                     Progress::Lease { asked_at_us, applied } => (9, [Some(asked_at_us), Some(applied)]),
                     Progress::KnownToAll(index) => (10, [Some(index), None]),
                 };
@@ -323,7 +323,7 @@ fn read_message(input: &mut Reader<'_>) -> Read<NodeMessage> {
         5 => read_status(input)?,
         6 => NodeMessage::DirectReply { key: input.reply_key()?, message: input.message()? },
         7 => NodeMessage::Progress(Progress::Applied(input.number()?)),
-        8 => NodeMessage::Progress(Progress::Question { asked_at_us: input.number()?, applied: input.number()? }),
+        8 => NodeMessage::Progress(Progress::LeaseRequest { asked_at_us: input.number()?, applied: input.number()? }),
         9 => NodeMessage::Progress(Progress::Lease { asked_at_us: input.number()?, applied: input.number()? }),
         10 => NodeMessage::Progress(Progress::KnownToAll(input.number()?)),
         11 => {

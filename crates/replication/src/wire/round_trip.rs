@@ -243,7 +243,7 @@ proptest! {
             NodeMessage::NodeStatus { run: first, alarms: key[0] & 3, level, others: vec![(second, FeatureLevel(key[1]))], histories: vec![(second, RunHistory::default().with_run(first))], has_data: key[2] > 127, free_bytes: (key[3] > 127).then_some(second), is_standby: key[3] > 191 },
             NodeMessage::DirectReply { key, message },
             NodeMessage::Progress(Progress::Applied(first)),
-            NodeMessage::Progress(Progress::Question { asked_at_us: first, applied: second }),
+            NodeMessage::Progress(Progress::LeaseRequest { asked_at_us: first, applied: second }),
             NodeMessage::Progress(Progress::Lease { asked_at_us: first, applied: second }),
             NodeMessage::Progress(Progress::KnownToAll(first)),
             NodeMessage::Nodes(vec![(name.clone(), address)]),

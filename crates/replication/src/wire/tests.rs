@@ -14,7 +14,7 @@ fn sent(note: &NodeMessage) -> NodeMessage {
 }
 
 #[test]
-fn a_batch_arrives_with_its_messages() {
+fn a_batch_decodes_with_its_messages() {
     let messages = [b"\0\0\0\0small".to_vec(), [b"\0\0\0\0", &vec![7; 5000][..]].concat()];
     let place = |buffer: u32, len: usize| MessageRef {
         buffer,
@@ -67,7 +67,7 @@ fn a_batch_arrives_with_its_messages() {
 }
 
 #[test]
-fn what_exchanges_remember_arrives() {
+fn exchange_state_decodes_to_itself() {
     let state = ExchangeState {
         is_all: true,
         keys: vec![(b"sone"[..].into(), 5), (b"v"[..].into(), u64::MAX)],
@@ -77,8 +77,8 @@ fn what_exchanges_remember_arrives() {
         ],
         ..ExchangeState::of(&"x".into())
     };
-    let told = NodeMessage::ExchangeStateSync(ExchangeStateSync::State { vhost: "/".into(), state: state.clone() });
-    let NodeMessage::ExchangeStateSync(ExchangeStateSync::State { vhost, state: found }) = sent(&told) else {
+    let sync = NodeMessage::ExchangeStateSync(ExchangeStateSync::State { vhost: "/".into(), state: state.clone() });
+    let NodeMessage::ExchangeStateSync(ExchangeStateSync::State { vhost, state: found }) = sent(&sync) else {
         panic!("another note")
     };
     assert_eq!((&*vhost, found), ("/", state));
@@ -93,7 +93,7 @@ fn what_exchanges_remember_arrives() {
 }
 
 #[test]
-fn what_connections_are_told_arrives_in_order() {
+fn events_keep_their_order() {
     let message = Message::from_parts(b"\0\x01k", b"\0\0", b"body");
     let consumer = ConsumerId { connection: 7, local: 1 };
     let delivery = Delivery {
@@ -133,10 +133,10 @@ fn what_connections_are_told_arrives_in_order() {
 }
 
 #[test]
-fn how_far_the_metadata_is_arrives() {
+fn metadata_progress_decodes_to_itself() {
     let lease = Progress::Lease { asked_at_us: 1 << 40, applied: 3 };
-    let question = Progress::Question { asked_at_us: 0, applied: u64::MAX };
-    for progress in [Progress::Applied(7), question, lease, Progress::KnownToAll(300)] {
+    let request = Progress::LeaseRequest { asked_at_us: 0, applied: u64::MAX };
+    for progress in [Progress::Applied(7), request, lease, Progress::KnownToAll(300)] {
         let NodeMessage::Progress(found) = sent(&NodeMessage::Progress(progress)) else { panic!("another note") };
         assert_eq!(found, progress);
     }
@@ -171,7 +171,7 @@ fn the_feature_level_is_compatible_with_the_bits_of_older_nodes() {
 }
 
 #[test]
-fn a_run_up_to_the_last_number_of_all_is_refused() {
+fn a_range_that_overflows_is_rejected() {
     let mut out = Writer::default();
     out.intervals(&Intervals::one(Sequence(u64::MAX)));
     let frame: Bytes = out.finish().concat().into();
@@ -180,7 +180,7 @@ fn a_run_up_to_the_last_number_of_all_is_refused() {
 
 proptest! {
     #[test]
-    fn any_bytes_are_survived(bytes in proptest::collection::vec(0u8..20, 0..60), kind in 1u8..20, request in 1u8..5) {
+    fn arbitrary_bytes_cause_no_panic(bytes in proptest::collection::vec(0u8..20, 0..60), kind in 1u8..20, request in 1u8..5) {
         for start in [&[][..], &[kind], &[1, 1, 1, request], &[2, 1, 1, 1, request]] {
             crate::fuzzing::cluster_note(&[start, &bytes[..]].concat());
         }

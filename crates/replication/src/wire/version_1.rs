@@ -128,7 +128,7 @@ fn messages() -> Vec<NodeMessage> {
         },
         NodeMessage::DirectReply { key: [9; 22], message: Message::from_parts(b"\0\x01k", b"\0\0", b"body") },
         NodeMessage::Progress(Progress::Applied(7)),
-        NodeMessage::Progress(Progress::Question { asked_at_us: 8, applied: 9 }),
+        NodeMessage::Progress(Progress::LeaseRequest { asked_at_us: 8, applied: 9 }),
         NodeMessage::Progress(Progress::Lease { asked_at_us: 8, applied: 9 }),
         NodeMessage::Progress(Progress::KnownToAll(10)),
         NodeMessage::Nodes(vec![("a".into(), "host:25672".into())]),
@@ -149,7 +149,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn nodes_of_the_first_release_understand_this_one_and_are_understood() {
+fn the_encoding_is_compatible_with_the_first_release() {
     let said: Vec<Vec<u8>> = messages().iter().map(|message| message.encode().concat()).collect();
     let lines: Vec<String> = said.iter().map(|bytes| hex(bytes)).collect();
     let kept: Vec<&str> = KEPT.lines().collect();

@@ -27,7 +27,7 @@ use crate::context::{ShardContext, blocking};
 use crate::fetch::{Fetcher, Remaining};
 use crate::replica_snapshot::{Restored, checkpoint_path};
 use crate::replica_state::ReplicaState;
-use crate::streams::states::{StreamStates, put_in_front};
+use crate::streams::states::{StreamStates, prepend_states};
 
 /// Fetched data is made durable this often. A crash repeats at most this much of the transfer.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
@@ -306,7 +306,7 @@ fn store_checkpoint(context: &ShardContext, shard_id: ShardId, manifest: &Manife
     let positions: StreamStates = manifest.streams.iter().filter_map(position).collect();
     sync_streams(context, &positions)?;
     let path = checkpoint_path(store.dir(), shard_id);
-    snapshot::store_at(&**store.fs(), store.dir(), &path, &put_in_front(&positions, Vec::new()))
+    snapshot::store_at(&**store.fs(), store.dir(), &path, &prepend_states(&positions, Vec::new()))
 }
 
 impl Transfers {

@@ -92,7 +92,7 @@ impl StreamAppends {
 ///
 /// # Errors
 /// The log cannot be read.
-pub(crate) fn forget_young(store: &Store, shard_id: ShardId, applied: u64) -> Result<(), StorageError> {
+pub(crate) fn delete_newer_streams(store: &Store, shard_id: ShardId, applied: u64) -> Result<(), StorageError> {
     let (log, group) = (store.log(), shard_group(shard_id));
     let Some(status) = log.status(group).filter(|_| store.streams().has_found()) else { return Ok(()) };
     for_each_entry(log, group, status.compacted.0.max(Index(applied)), status.last, |stored| {

@@ -68,7 +68,7 @@ mod tests {
 
     use super::*;
 
-    /// What becomes of a message on its way through a stream.
+    /// Stores a message in a stream chunk, and reads it back.
     fn through(properties: &[u8]) -> Message {
         let message = Message::from_parts(b"\x01x\x01k", properties, b"body");
         let mut chunk = ChunkBuilder::default();
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_comes_out_as_it_went_in_and_says_its_offset() {
+    fn a_stored_message_is_unchanged_and_has_its_offset() {
         let mut headers = TableWriter::new();
         headers.put("k", RawValue::LongStr(b"v"));
         headers.put(OFFSET, RawValue::I64(1));
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_message_is_a_body() {
+    fn invalid_amqp10_becomes_the_body() {
         let message = take(b"0", "s", 3);
         assert_eq!((message.envelope(), message.body()), (&b"\0\x01s"[..], Bytes::from_static(b"0")));
     }

@@ -34,7 +34,7 @@ pub(crate) fn states_of(streams: &Streams, ids: &[QueueId]) -> Option<StreamStat
 }
 
 /// Prepends the positions to an encoded shard.
-pub(crate) fn put_in_front(states: &StreamStates, shard: Vec<u8>) -> Vec<u8> {
+pub(crate) fn prepend_states(states: &StreamStates, shard: Vec<u8>) -> Vec<u8> {
     if states.is_empty() {
         return shard;
     }
@@ -51,7 +51,7 @@ pub(crate) fn put_in_front(states: &StreamStates, shard: Vec<u8>) -> Vec<u8> {
 }
 
 /// Splits the positions from the rest of a snapshot. `None` if they are corrupt.
-pub(crate) fn take_off(bytes: &[u8]) -> Option<(StreamStates, &[u8])> {
+pub(crate) fn split_states(bytes: &[u8]) -> Option<(StreamStates, &[u8])> {
     if !bytes.starts_with(MAGIC) {
         return Some((Vec::new(), bytes));
     }
@@ -73,16 +73,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn states_come_back_and_a_changed_byte_is_found() {
+    fn states_decode_to_themselves_and_corruption_is_detected() {
         let states: StreamStates =
             (1..4).map(|id| (QueueId(id).of_stream(), State { next_offset: id * 1000, ..State::default() })).collect();
-        let bytes = put_in_front(&states, b"shard".to_vec());
-        assert_eq!(take_off(&bytes), Some((states, &b"shard"[..])));
-        assert_eq!(take_off(b"shard"), Some((Vec::new(), &b"shard"[..])));
+        let bytes = prepend_states(&states, b"shard".to_vec());
+        assert_eq!(split_states(&bytes), Some((states, &b"shard"[..])));
+        assert_eq!(split_states(b"shard"), Some((Vec::new(), &b"shard"[..])));
         for at in MAGIC.len()..bytes.len() - 5 {
             let mut bad = bytes.clone();
             bad[at] ^= 4;
-            assert_eq!(take_off(&bad), None, "byte {at}");
+            assert_eq!(split_states(&bad), None, "byte {at}");
         }
     }
 }
