@@ -133,6 +133,10 @@ impl Consumers {
         self.index.get(&id).map_or(0, |&slot| self.get(slot).spec.prefetch)
     }
 
+    pub(crate) fn is_no_ack(&self, id: ConsumerId) -> bool {
+        self.index.get(&id).is_some_and(|&slot| self.get(slot).spec.no_ack)
+    }
+
     /// All consumers. The single active consumer is first, and the other candidates follow by rank.
     pub(crate) fn in_order(&self) -> impl Iterator<Item = &Consumer> + '_ {
         let waiting = self.candidates.iter().map(|&(.., slot)| self.get(slot)).filter(|it| self.active != Some(it.id));

@@ -35,6 +35,12 @@ impl Machine {
         self.consumers.ids()
     }
 
+    /// Whether a consumer is attached and uses automatic acknowledgement.
+    #[must_use]
+    pub fn is_no_ack(&self, consumer: ConsumerId) -> bool {
+        self.consumers.is_no_ack(consumer)
+    }
+
     /// The consumers and holders whose connection matches.
     #[must_use]
     pub fn holders(&self, matches: impl Fn(u64) -> bool) -> Vec<ConsumerId> {

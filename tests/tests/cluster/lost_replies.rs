@@ -2,7 +2,7 @@
 
 use amq_protocol::protocol::{BasicProperties, basic, confirm, queue, tx};
 use amq_protocol::types::AMQPValue;
-use warrenmq_tests::cluster::Cluster;
+use warrenmq_tests::cluster::{Cluster, NAMES};
 use warrenmq_tests::methods::{
     self, exchange_declare, qos, queue_bind, queue_declare, queue_delete, queue_purge, table, text,
 };
@@ -61,6 +61,38 @@ fn the_next_leader_repeats_a_nack_a_purge_ok_and_a_delete_ok() {
     assert_eq!(deleter.expect::<queue::DeleteOk>().message_count, 1);
     assert_eq!(publisher.expect::<basic::Nack>().delivery_tag, 3);
     assert_eq!(queues.map(|queue| publisher.ready(queue)), [2, 1, 1]);
+}
+
+#[test]
+fn an_auto_ack_delivery_arrives_after_its_leader_has_transferred_the_queue() {
+    // The long election timeout keeps the delayed inter-node connection open.
+    let (cluster, links) = Cluster::start_with_proxies("cluster.election_timeout = 10000\n", |_| {});
+    cluster.is_whole();
+    let Roles { owner, far, near } = Roles::of(&cluster);
+    declare(cluster.node(owner), "orders");
+    let transfer = |to: usize| {
+        let command = ["transfer_leadership", "orders", NAMES[to]];
+        eventually("the queue has its leader", || cluster.node(far).ctl(&command).status.success());
+    };
+    let [mut consumer, mut observer] = [(); 2].map(|()| Wire::open(cluster.node(near)));
+    consumer.call(methods::consume("orders", "tag").with(|m| m.no_ack = true));
+    // When the delivery arrives, the consumer's node forwards to another leader, or is the leader.
+    for (late, leaders) in [("forwarder", &[far][..]), ("leader", &[far, near])] {
+        transfer(owner);
+        let mut publisher = Wire::open(cluster.node(owner));
+        publisher.call(confirm::Select::default());
+        publisher.publish("", "orders", "first").all_confirmed(1..=1);
+        while consumer.delivery().text() != "first" {}
+        links.block(&[(owner, near)]);
+        publisher.publish("", "orders", late).all_confirmed(2..=2);
+        // The removal of the delivered message is committed with the next message.
+        publisher.publish("", "orders", "order").all_confirmed(3..=3);
+        leaders.iter().for_each(|leader| transfer(*leader));
+        observer.ready("orders");
+        links.unblock(&[(owner, near)]);
+        let delivery = std::iter::repeat_with(|| consumer.delivery()).find(|it| it.text() == late);
+        assert!(delivery.is_some_and(|it| it.method.redelivered));
+    }
 }
 
 #[test]

@@ -41,7 +41,7 @@ impl Forwarder {
         &mut self,
         from: MemberId,
         session: u64,
-        events: Vec<(u64, Event)>,
+        mut events: Vec<(u64, Event)>,
         connections: &mut ShardConnections,
         transport: &impl Transport,
     ) {
@@ -52,10 +52,15 @@ impl Forwarder {
                 session,
                 "ignored events from an earlier forwarding session"
             );
-            if self.leader == Some(from) {
-                self.deliver_settled(events, connections);
+            if self.leader != Some(from) {
+                // The next leader delivers the same messages if their removal was not committed.
+                for (_, event) in &mut events {
+                    if let Event::Deliver(delivery) = event {
+                        delivery.redelivered = true;
+                    }
+                }
             }
-            return;
+            return self.deliver_settled(events, connections);
         }
         let (mut delivered, mut renewals) = (BTreeSet::new(), Vec::new());
         for (connection, event) in self.withhold_after_pause(events, transport) {

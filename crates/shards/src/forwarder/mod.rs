@@ -419,6 +419,9 @@ impl Forwarder {
         connections: &mut ShardConnections,
         transport: &impl Transport,
     ) -> Vec<Holding> {
+        if let Some(probe) = self.probe.take() {
+            self.deliver_settled(probe.withheld, connections);
+        }
         // A leader does not serve `surplus`. Unclaimed messages become ready, and those without acknowledgement have left their queue.
         while let Some((&consumer, _)) = self.surplus.first_key_value() {
             if connections.share(consumer).is_some_and(|share| share.no_ack) {
@@ -435,7 +438,6 @@ impl Forwarder {
         let holdings = self.holdings();
         self.held.clear();
         self.leader = None;
-        self.probe = None;
         self.session = transport.next_session();
         holdings
     }

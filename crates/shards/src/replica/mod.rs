@@ -8,8 +8,8 @@ use std::sync::{Arc, Weak};
 use cluster::{Event as GroupEvent, LeaseTerm, MemberId, ProposeError};
 use durable::moving::Repair;
 use durable::{Capture, Reader, timestamp_of};
-use inboxes::{FeatureLevel, LeaderInput, Query, ReplicaInput, ShardInput};
-use queue::{Effect, FailedLetter};
+use inboxes::{Event, FeatureLevel, LeaderInput, Limit, Query, ReplicaInput, ShardInput};
+use queue::{Delivery, Effect, FailedLetter};
 use runtime::clock;
 use storage::{FileId, Index};
 use tokio::sync::oneshot;
@@ -192,6 +192,23 @@ impl Replica {
             _ if matches!(input, LeaderInput::ForwarderLost(_)) => {}
             // The forwarder can learn of this node's election first.
             _ => self.deferred.push(input),
+        }
+    }
+
+    /// Passes on the deliveries without acknowledgement among the late events of a former leader. They may have left their queues.
+    /// This node must lead, because only then do its queues know its consumers. A leader keeps no surplus deliveries, so one for
+    /// an AMQP 1.0 link without credit is dropped.
+    pub(crate) fn deliver_settled(&self, events: Vec<(u64, Event)>, connections: &mut ShardConnections) {
+        for (_, event) in events {
+            if let Event::Deliver(delivery) = event
+                && self.state.queues.queue(delivery.queue).is_some_and(|queue| queue.is_no_ack(delivery.consumer))
+                && connections.share(delivery.consumer).is_none_or(|share| match &share.limit {
+                    Limit::Link(credit) => credit.take(),
+                    Limit::Channel(_) => true,
+                })
+            {
+                connections.deliver_forwarded(Delivery { redelivered: true, ..delivery });
+            }
         }
     }
 

@@ -42,9 +42,12 @@ impl ShardTask {
         let (clients, env) = (&mut self.clients, NodeEnvironment::new(&self.context, self.slot));
         match (input, &mut self.replica) {
             (ShardInput::Client(input), _) => self.receive_from_client(input),
-            (ShardInput::FromLeader { from, session, mut events }, _) => {
+            (ShardInput::FromLeader { from, session, mut events }, replica) => {
                 events.iter_mut().for_each(|(_, event)| share_message(event, &self.context));
-                clients.forwarder.receive(from, session, events, &mut clients.connections, &env);
+                match replica.as_ref().filter(|replica| replica.is_leader()) {
+                    Some(replica) => replica.deliver_settled(events, &mut clients.connections),
+                    None => clients.forwarder.receive(from, session, events, &mut clients.connections, &env),
+                }
             }
             (ShardInput::Link { member, is_up }, replica) => {
                 if let Some(replica) = replica {
