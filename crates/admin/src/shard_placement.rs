@@ -83,12 +83,12 @@ impl Admin {
         if let Some(record) = map.partial_record(shard) {
             return Replicas { current: record.replicas.clone(), target: record.target.clone() };
         }
-        let target = map.rules().without_standbys(&peers.members());
+        // The targets are unknown until the first plan, and until a starting node has the placement rules.
+        let is_planned = map.replicas(shard_group(shard)).is_some();
+        let target = if is_planned { map.rules().without_standbys(&peers.members()) } else { Vec::new() };
         let mut current = self.node.membership().configuration(shard_group(shard)).members();
         current.retain(|node| target.contains(node) || !peers.is_standby(*node));
-        // The targets of the first plan are not known yet.
-        let awaits_plan = map.replicas(shard_group(shard)).is_none();
-        Replicas { current, target: if awaits_plan { Vec::new() } else { target } }
+        Replicas { current, target }
     }
 
     /// A node that was removed from the cluster can have only its ID.

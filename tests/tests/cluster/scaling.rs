@@ -416,6 +416,10 @@ fn a_standby_serves_no_clients_slows_nothing_and_is_promoted_by_recover() {
     join(&mut cluster, "d", &format!("cluster.standby = true\n{WITH_API}"), 0);
     eventually("the standby has all data", || cluster.status(0).matches("has all data").count() == 4);
     assert!(await_placement(cluster.node(0), "abc", 3).iter().all(|shard| names(&shard["voters"]) == ["a", "b", "c"]));
+    // A node is ready shortly before it has the placement rules.
+    cluster.stop(1);
+    cluster.start_one(1);
+    assert!(shards(cluster.node(1)).iter().all(|shard| !names(&shard["replicas"]).contains(&"d")));
     assert!(cluster.node(3).ctl_fails(&["check_readiness"]).1.contains("standby"));
     assert!(Wire::try_open(cluster.node(3).addr()).is_none());
     let message = r#"{"routing_key": "q0", "payload": "x", "payload_encoding": "string", "properties": {}}"#;

@@ -397,11 +397,11 @@ fn shard_records_epochs_and_a_standby_are_kept() {
     for queue in (0..13).map(|number| format!("q{number}")) {
         assert_eq!(std::iter::from_fn(|| client.take_text(&queue)).collect::<Vec<_>>(), [queue.as_str()]);
     }
-    // A node that has just started can list the shards without their targets, and the standby among their replicas.
-    eventually("the shards are listed with their records", || {
-        let listed = cluster.node(4).ctl_ok(&["list_shards", "--formatter", "json"]);
-        listed.matches("\"shard\"").count() == 13 && !listed.contains("\"e\"") && !listed.contains("\"f\"")
-    });
+    let listed = cluster.node(4).ctl_ok(&["list_shards", "--formatter", "json"]);
+    assert!(
+        listed.matches("\"shard\"").count() == 13 && !listed.contains("\"e\"") && !listed.contains("\"f\""),
+        "{listed}"
+    );
     assert!(cluster.node(4).ctl_ok(&["cluster_status"]).contains("Standby: f"));
 }
 
