@@ -204,9 +204,19 @@ impl<P: Protocol> Connection<P> {
         self.hang_up();
     }
 
-    /// The client has hung up while an alarm blocks the connection. Returns whether its remaining input is still handled.
+    /// Whether the input can stay unread indefinitely, because it waits for memory, disk space or a shard without a majority.
+    #[inline]
+    pub(crate) fn needs_disconnect_watch(&self) -> bool {
+        self.session.awaits_resources() || self.session.awaits_unavailable_shard() && !self.wants_input()
+    }
+
+    /// The client has hung up while the connection [needs a watch](Self::needs_disconnect_watch). Returns whether its remaining input is
+    /// still handled.
     pub(crate) fn disconnected_while_blocked(&mut self) -> bool {
-        if self.session.unblock_disconnected() {
+        if self.session.awaits_unavailable_shard() {
+            self.session.set_input_complete();
+        }
+        if self.session.unblock_disconnected() || self.wants_input() {
             self.last_read = self.session.now();
             return true;
         }

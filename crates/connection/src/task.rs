@@ -181,7 +181,7 @@ struct ConnectionTask<P: Protocol> {
     timer: Pin<Box<Sleep>>,
     /// The phase that the timer was set for.
     timer_phase: Option<Phase>,
-    /// Exists while an alarm blocks the connection.
+    /// Exists while an alarm or a shard without a majority blocks the connection.
     watch: Option<Box<DisconnectWatch>>,
     /// This stays set after a panic, when the session may be inconsistent.
     is_in_turn: bool,
@@ -298,7 +298,7 @@ impl<P: Protocol> ConnectionTask<P> {
     /// Watches a blocked connection for a disconnect, which no read can report. Returns `false` if the connection is over.
     fn check_blocked_client(&mut self) -> bool {
         let (Some(stream), now) = (&mut self.stream, self.connection.session.now()) else { return true };
-        if !self.connection.session.awaits_resources() {
+        if !self.connection.needs_disconnect_watch() {
             if let Some((watch, stream)) = self.watch.take().zip(stream.tcp()) {
                 watch.end(stream);
             }
@@ -311,7 +311,7 @@ impl<P: Protocol> ConnectionTask<P> {
 
     /// Whether the connection has been blocked or unblocked since [`Self::check_blocked_client`].
     fn is_watch_outdated(&self) -> bool {
-        self.stream.is_some() && self.watch.is_some() != self.connection.session.awaits_resources()
+        self.stream.is_some() && self.watch.is_some() != self.connection.needs_disconnect_watch()
     }
 
     /// Runs the connection's timeouts that are due, and sets the timer for the next one.

@@ -50,7 +50,7 @@ pub enum Event {
     StreamReadable { consumer: u32 },
     /// A background read of a stream has finished.
     StreamRead(Box<ReadAhead>),
-    /// A resource alarm was set or cleared.
+    /// A resource alarm was set or cleared, or a shard has lost its majority.
     Alarm,
     /// The policies of queues have changed.
     PoliciesChanged,

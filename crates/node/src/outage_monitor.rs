@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use durable::{METADATA, shard_group};
+use inboxes::{Connections, Event};
 use shards::Shards;
 
 use crate::settings::Settings;
@@ -18,7 +19,7 @@ const WATERMARKS_PER_BUDGET: u64 = 8;
 const MIN_BUDGET_BYTES: u64 = 8 << 20;
 
 /// Runs until the node exits.
-pub(crate) async fn monitor_outages(shards: Arc<Shards>, settings: Arc<Settings>) {
+pub(crate) async fn monitor_outages(shards: Arc<Shards>, connections: Arc<Connections>, settings: Arc<Settings>) {
     let (peers, table, mut lost_at) = (shards.peers(), shards.table(), BTreeMap::new());
     let timeout = peers.timeouts().scale(OUTAGE_TIMEOUT);
     loop {
@@ -35,6 +36,11 @@ pub(crate) async fn monitor_outages(shards: Arc<Shards>, settings: Arc<Settings>
             }
         }
         let budget = (settings.memory_high_watermark_bytes.bytes() / WATERMARKS_PER_BUDGET).max(MIN_BUDGET_BYTES);
+        let has_new_outage = unavailable.iter().any(|slot| !shards.outages().contains(*slot));
         shards.outages().report(table, &unavailable, usize::try_from(budget).unwrap_or(usize::MAX));
+        if has_new_outage {
+            // A connection that already waits for the shard must begin to watch for a disconnect.
+            connections.tell_all(|| Event::Alarm);
+        }
     }
 }

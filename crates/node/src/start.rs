@@ -264,7 +264,8 @@ impl Node {
         abort_on_panic::spawn(manage_shards(Arc::clone(&self.shards)));
         abort_on_panic::spawn(announce_shards(Arc::clone(&self.shards)));
         if self.peers().has_links() {
-            abort_on_panic::spawn(monitor_outages(Arc::clone(&self.shards), Arc::clone(&self.settings)));
+            let (shards, connections) = (Arc::clone(&self.shards), Arc::clone(&self.connections));
+            abort_on_panic::spawn(monitor_outages(shards, connections, Arc::clone(&self.settings)));
         }
         while let Err(error) = self.wait_for_metadata().await {
             match groups.slow_disks() {

@@ -24,6 +24,8 @@ pub(crate) struct Backpressure {
     grace_bytes: Option<usize>,
     /// The client hung up while it was blocked. Its remaining input uses the node's allowance for such clients.
     is_disconnected: bool,
+    /// The client has hung up, so the socket's receive buffer bounds its remaining input. [`MAX_IN_FLIGHT_BYTES`] does not apply.
+    is_input_complete: bool,
 }
 
 impl Backpressure {
@@ -39,7 +41,7 @@ impl Backpressure {
 
     #[inline]
     fn is_backlogged(&self, cx: &Context, publishing: &Publishing) -> bool {
-        self.in_flight_bytes >= MAX_IN_FLIGHT_BYTES || !publishing.has_room(cx)
+        self.in_flight_bytes >= MAX_IN_FLIGHT_BYTES && !self.is_input_complete || !publishing.has_room(cx)
     }
 
     pub(crate) fn await_channel(&mut self, channel: u16) {
@@ -135,6 +137,10 @@ impl Backpressure {
     pub(crate) fn unblock_disconnected(&mut self, cx: &Context) -> bool {
         self.is_disconnected = true;
         !cx.is_at_storage_limit() && cx.node.alarms().admit_disconnected() && self.unblock()
+    }
+
+    pub(crate) fn set_input_complete(&mut self) {
+        self.is_input_complete = true;
     }
 
     #[inline]

@@ -345,6 +345,18 @@ impl Session {
         self.backpressure.is_blocked() || self.backpressure.awaits_full_log(&self.cx)
     }
 
+    /// Whether a batch waits for a shard without a majority. The caller must then watch a socket that it does not read for a disconnect.
+    #[inline]
+    pub fn awaits_unavailable_shard(&self) -> bool {
+        let outages = self.cx.node.shards().outages();
+        outages.any() && self.cx.turns.open().any(|turn| turn.awaited_shards().any(|shard| outages.contains(shard)))
+    }
+
+    /// The client has hung up. Its remaining input is taken although earlier batches are not done.
+    pub fn set_input_complete(&mut self) {
+        self.backpressure.set_input_complete();
+    }
+
     /// The client of a blocked connection has hung up. Unblocks the connection if its remaining input may pass the alarm, and returns
     /// whether it has. That input can include acknowledgements and an orderly close.
     pub fn unblock_disconnected(&mut self) -> bool {

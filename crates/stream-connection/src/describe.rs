@@ -103,7 +103,7 @@ impl Connection {
             })
         };
         Description {
-            blocked: self.blocked.is_some(),
+            blocked: self.is_blocked,
             stream_publishers: self.publishers.all.iter().map(publisher).collect(),
             stream_consumers: self.subscriptions.all.iter().map(consumer).collect(),
             ..Description::default()

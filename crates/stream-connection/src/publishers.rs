@@ -147,9 +147,9 @@ impl Connection {
             self.publishers.awaited.insert(ticket, Awaited { publisher: number, epoch: publisher.epoch, ids });
         }
         self.session.counters().add(Counted::StreamPublish, messages);
-        if self.is_storage_short() && self.blocked.is_none() {
+        if self.is_storage_short() && !self.is_blocked {
             // As with other protocols, the first publish during an alarm is the last.
-            self.blocked = Some(runtime::DisconnectWatch::new(self.now));
+            self.is_blocked = true;
             let reason = self.session.block_reason().unwrap_or_default();
             tracing::info!(connection = %self.log_name(), reason, "stream publisher blocked by a resource alarm");
         }

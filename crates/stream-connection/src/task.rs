@@ -95,8 +95,10 @@ pub(crate) struct Connection {
     pub(crate) notices: Arc<Mailbox<Notice>>,
     /// The client takes chunks in version 2, with how far the stream is.
     pub(crate) wants_committed: bool,
-    /// Exists while the client is not read, because it has published during a disk alarm.
-    pub(crate) blocked: Option<DisconnectWatch>,
+    /// The client is not read, because it has published during a disk alarm.
+    pub(crate) is_blocked: bool,
+    /// Exists while an alarm or a shard without a majority blocks the connection.
+    watch: Option<DisconnectWatch>,
     events: Vec<Event>,
 }
 
@@ -134,7 +136,8 @@ impl Connection {
             subscriptions: Subscriptions::default(),
             notices: Arc::default(),
             wants_committed: false,
-            blocked: None,
+            is_blocked: false,
+            watch: None,
             events: Vec::new(),
             node,
         }
@@ -214,6 +217,7 @@ impl Connection {
                 }
                 return Poll::Ready(Next::Over);
             }
+            self.update_watch();
             progress |= self.tick(context);
             if !progress
                 && self.handle.mailbox.poll_ready(context).is_pending()
@@ -240,10 +244,21 @@ impl Connection {
         } else {
             StreamClient::IN_FLIGHT_HIGH
         };
-        self.blocked.is_none()
+        !self.is_blocked
             && !matches!(self.phase, Phase::Gone { .. })
             && self.client.in_flight_bytes() < in_flight_high
             && self.output.len() < OUTPUT_STOP_READING
+    }
+
+    /// Watches for a disconnect while the input can stay unread indefinitely.
+    fn update_watch(&mut self) {
+        let awaits_shard = self.node.shards().outages().any() && self.client.in_flight_bytes() > 0;
+        if self.is_blocked || awaits_shard && !self.wants_input() {
+            let now = self.now;
+            self.watch.get_or_insert_with(|| DisconnectWatch::new(now));
+        } else if let Some(watch) = self.watch.take() {
+            watch.end(self.socket.tcp());
+        }
     }
 
     /// Reads once, if what was read before is used up. `Err`: the connection is over.
@@ -404,11 +419,8 @@ impl Connection {
         let any = !events.is_empty();
         for event in events.drain(..) {
             match event {
-                Event::Alarm if self.blocked.is_some() && !self.is_storage_short() => {
-                    if let Some(watch) = self.blocked.take() {
-                        watch.end(self.socket.tcp());
-                        self.last_read = self.now;
-                    }
+                Event::Alarm if self.is_blocked && !self.is_storage_short() => {
+                    (self.is_blocked, self.last_read) = (false, self.now);
                 }
                 // Clients connect again when the socket is closed, but not after a `close`.
                 Event::Shutdown => self.end(),
@@ -433,7 +445,7 @@ impl Connection {
             Phase::Open => {
                 let heartbeat = (!self.heartbeat.is_zero()).then(|| self.now + self.heartbeat / 4);
                 let login_ends = self.time_to_expiry().map(|left| self.now + left);
-                let next_check = self.blocked.as_ref().map(DisconnectWatch::next_check);
+                let next_check = self.watch.as_ref().map(DisconnectWatch::next_check);
                 [
                     heartbeat,
                     login_ends,
@@ -502,7 +514,7 @@ impl Connection {
             Phase::Open => {
                 self.beat();
                 self.offload_if_due();
-                if self.blocked.as_mut().is_some_and(|it| it.take_due(self.now) && it.is_closed(self.socket.tcp())) {
+                if self.watch.as_mut().is_some_and(|it| it.take_due(self.now) && it.is_closed(self.socket.tcp())) {
                     tracing::warn!(connection = %self.log_name(), "blocked client closed its connection; its unread messages are discarded");
                     self.phase = Phase::Gone { until: self.now };
                 } else if self.subscriptions.is_overdue(self.now) {

@@ -330,6 +330,21 @@ fn a_lost_shard_limits_the_messages_of_closed_connections_and_keeps_the_others()
 }
 
 #[test]
+fn a_connection_that_waits_for_a_lost_shard_ends_when_its_client_disconnects() {
+    let outage = Outage::start("");
+    let mut observer = Wire::open(outage.node());
+    observer.publish("", &outage.working, "second").has_ready(&outage.working, 2);
+    let [mut publisher, mut requester] = [(); 2].map(|()| Wire::open(outage.node()));
+    assert!(publisher.get(&outage.working).is_some() && requester.get(&outage.working).is_some());
+    // The first message pauses the connection, so the second is handled only after the disconnect.
+    publisher.publish("", &outage.lost, vec![0; 1 << 20]).publish("", &outage.working, "third");
+    // The second request waits for the answer to the first.
+    (0..2).for_each(|_| _ = requester.send(queue_declare(&outage.lost).with(|m| m.passive = true)));
+    drop((publisher, requester));
+    eventually("the deliveries are requeued", || observer.ready(&outage.working) == 3);
+}
+
+#[test]
 fn dead_letters_for_a_lost_shard_do_not_delay_others() {
     let mut outage = Outage::start("");
     let mut client = Wire::open(outage.node());
