@@ -251,9 +251,10 @@ fn check(copy: &LocalCopy, running: &[RunningNode]) -> anyhow::Result<()> {
         "no recovery is needed: this node and the running members are a majority. Start this node, and remove lost members with \
          `warrenmq ctl forget_cluster_node`"
     );
-    // The running nodes serve the shards that this node lacks, and the recovery would remove those nodes.
+    // The running nodes serve the shards that this node lacks, or that it only follows as a standby. The recovery would remove those nodes.
+    let is_voter = copy.groups.iter().any(|group| group.configuration.voters.contains(&copy.me));
     ensure!(
-        copy.missing_queues.is_none() || !copy.groups.first().is_some_and(has_majority),
+        copy.missing_queues.is_none() && is_voter || !copy.groups.first().is_some_and(has_majority),
         "this node and the running members are a majority of the metadata voters, so only some shards need a recovery. Start this \
          node, and run `rabbitmq-queues recover_shard` for each shard that `problems` lists"
     );

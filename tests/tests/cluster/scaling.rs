@@ -387,6 +387,18 @@ fn recovery_from_a_node_without_every_shard_names_the_missing_queues() {
 }
 
 #[test]
+fn a_standby_is_not_recovered_while_the_metadata_has_a_majority() {
+    let mut cluster = start(5, FACTOR_3);
+    let placed = await_placement(cluster.node(0), "abcde", 3);
+    join(&mut cluster, "f", "cluster.standby = true\n", 0);
+    eventually("the standby has all data", || cluster.status(0).matches("has all data").count() == 6);
+    cluster.stop(5);
+    names(&placed[0]["voters"])[..2].iter().for_each(|name| cluster.kill(number_of(name)));
+    let (succeeded, report) = recover(&cluster, 5, &[]);
+    assert!(!succeeded && report.contains("recover_shard"), "{report}");
+}
+
+#[test]
 fn a_single_node_adds_shards_and_keeps_them() {
     let mut node = Node::start_with("cluster.shards = 20\n");
     await_added_shards(&node, 20);
