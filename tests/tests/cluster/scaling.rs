@@ -455,6 +455,8 @@ fn a_standby_serves_no_clients_slows_nothing_and_is_promoted_by_recover() {
 
     cluster.node(3).ctl_ok(&["set_vm_memory_high_watermark", "absolute", "1"]);
     eventually("the standby has an alarm", || !cluster.node(3).ctl(&["check_local_alarms"]).status.success());
+    let problems = cluster.node(3).ctl_ok(&["problems"]);
+    assert!(problems.contains("memory alarm on node d") && !problems.contains("Publishers are blocked"), "{problems}");
     publish_to_all(cluster.node(1), QUEUES, "second");
     cluster.node(3).signal(Signal::STOP);
     publish_to_all(cluster.node(2), QUEUES, "third");

@@ -44,12 +44,16 @@ impl Admin {
             ));
         }
         let alarms = self.local_alarms();
+        let (alarm_severity, alarm_effect) = match self.node.peers().is_standby(self.node.peers().me()) {
+            true => (Severity::Warning, "The standby can fall behind"),
+            false => (Severity::Critical, "Publishers are blocked"),
+        };
         if alarms.contains(&"memory") {
             let largest = self.largest(figures, |figures| figures.bodies_in_memory);
             problems.push(problem(
                 "memory_alarm",
-                Severity::Critical,
-                format!("Publishers are blocked: memory alarm on node {node}"),
+                alarm_severity,
+                format!("{alarm_effect}: memory alarm on node {node}"),
                 format!(
                     "The node uses {} and its limit is {}. Messages use {}{largest}",
                     size(number("mem_used")),
@@ -72,8 +76,8 @@ impl Admin {
             };
             problems.push(problem(
                 "disk_alarm",
-                Severity::Critical,
-                format!("Publishers are blocked: disk alarm on node {node}"),
+                alarm_severity,
+                format!("{alarm_effect}: disk alarm on node {node}"),
                 format!("Free disk space is {}, {reason}{largest}", size(free)),
                 format!(
                     "Free space on the file system of {}: delete other files, or consume the queued messages",
