@@ -18,6 +18,8 @@ pub const SHARD_FIELDS: &[&str] = &["shard", "leader", "replicas", "voters", "ta
 
 /// How long `shrink` waits for the moves. It is below the lifetime of an HTTP connection.
 const SHRINK_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long `shrink` waits for the placement rules. A node has them within half a second after its start.
+const RULES_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The nodes that store a shard, and those that will. Standbys are in neither list.
@@ -115,24 +117,23 @@ impl Admin {
             return Err(refused("it is a standby, which stores every shard".to_owned()));
         }
         self.node.peers().require_level(FeatureLevel::PARTIAL_REPLICATION, "shrink").map_err(refused)?;
-        let factor = self.node.membership().shard_map().rules().factor;
+        let Some(factor) = self.replication_factor().await else {
+            return Err(refused("this node does not know the replication factor yet. Repeat the command".to_owned()));
+        };
         let shrunk = StoredPlacement::read(self.node.directory()).shrunk;
         let nodes = self.node.membership().nodes();
         let others = nodes.iter().filter(|it| it.member != member && !it.is_standby && !shrunk.contains(&it.member));
         let (remaining, running) = (others.clone().count(), others.filter(|node| node.is_running).count());
-        match factor {
-            Some(factor) if running >= factor => {}
-            Some(factor) if remaining >= factor => {
-                return Err(refused(format!(
-                    "only {running} of the other nodes are running, and each shard needs {factor} replicas. Start the nodes that are down"
-                )));
-            }
-            _ => {
-                return Err(refused(format!(
-                    "{remaining} nodes would remain, which is fewer than cluster.replication_factor. Add a node first, or remove this \
-                     one with reset or forget_cluster_node"
-                )));
-            }
+        if remaining < factor {
+            return Err(refused(format!(
+                "{remaining} nodes would remain, which is fewer than cluster.replication_factor ({factor}; the largest value on any \
+                 node applies). Add a node first, or remove this one with reset or forget_cluster_node"
+            )));
+        }
+        if running < factor {
+            return Err(refused(format!(
+                "only {running} of the other nodes are running, and each shard needs {factor} replicas. Start the nodes that are down"
+            )));
         }
         let record = self.audit("node.shrink", "", name);
         self.change_placement(NodeFlag::Shrunk.set(member, true)).await?;
@@ -169,6 +170,18 @@ impl Admin {
             record.succeeded();
         }
         Ok(())
+    }
+
+    /// The replication factor in force. A node that has just started waits for its placement rules.
+    async fn replication_factor(&mut self) -> Option<usize> {
+        let deadline = Instant::now() + RULES_TIMEOUT;
+        loop {
+            let factor = self.node.membership().shard_map().rules().factor;
+            if factor.is_some() || Instant::now() >= deadline {
+                return factor;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
     }
 
     fn find_node(&self, name: &str) -> Result<ClusterNode, AdminError> {

@@ -135,8 +135,15 @@ fn a_cluster_grows_and_shrinks_while_a_consumer_keeps_its_delivery() {
     let mut cluster = start(3, &format!("cluster.replication_factor = 3\n{WITH_API}"));
     await_placement(cluster.node(0), "abc", 3);
     publish_to_all(cluster.node(0), QUEUES, "first");
-    let (_, refusal) = cluster.node(0).ctl_fails(&["shrink", "c"]);
-    assert!(refusal.contains("fewer than cluster.replication_factor"), "{refusal}");
+    // A node is ready shortly before it knows the factor.
+    cluster.stop(0);
+    cluster.start_one(0);
+    let mut refusal = String::new();
+    eventually("a is connected to all nodes", || {
+        refusal = cluster.node(0).ctl_fails(&["shrink", "c"]).1;
+        !refusal.contains("has not connected yet")
+    });
+    assert!(refusal.contains("fewer than cluster.replication_factor (3;"), "{refusal}");
     let mut consumer = Wire::open(cluster.node(2));
     consumer.call(queue_declare("held").with(|m| m.durable = true));
     consumer.call(consume("held", "worker"));
