@@ -141,7 +141,7 @@ fn a_cluster_grows_and_shrinks_while_a_consumer_keeps_its_delivery() {
     let mut refusal = String::new();
     eventually("a is connected to all nodes", || {
         refusal = cluster.node(0).ctl_fails(&["shrink", "c"]).1;
-        !refusal.contains("has not connected yet")
+        refusal.contains("would remain")
     });
     assert!(refusal.contains("fewer than cluster.replication_factor (3;"), "{refusal}");
     let mut consumer = Wire::open(cluster.node(2));
