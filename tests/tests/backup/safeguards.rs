@@ -70,11 +70,13 @@ fn a_message_counts_at_a_length_limit_once_for_each_route_that_it_can_take() {
 fn many_queues_before_a_dead_letter_cycle_do_not_inflate_the_count_at_a_length_limit() {
     let exchange = || ("x-dead-letter-exchange", text("amq.topic"));
     let node = start(table([("x-max-length", AMQPValue::LongInt(20)), exchange()]));
-    let mut client = Wire::open(&node);
-    for number in 0..2000 {
-        client.send(queue_bind("q", "amq.topic", &format!("{number}.*")).with(|m| m.nowait = true));
-    }
-    client.call(queue_bind("q", "amq.topic", "last"));
+    let bindings = (0..2000).map(|number| {
+        let key = format!("{number}.*");
+        serde_json::json!({"source": "amq.topic", "destination": "q", "destination_type": "queue", "routing_key": key})
+    });
+    let file = node.directory().join("bindings.json");
+    std::fs::write(&file, serde_json::json!({"bindings": Vec::from_iter(bindings)}).to_string()).expect("written");
+    node.ctl_ok(&["import_definitions", file.to_str().expect("UTF-8")]);
     for name in (0..10).map(|number| format!("waiting{number}")) {
         declare(&node, &name, table([("x-message-ttl", AMQPValue::LongInt(3_600_000)), exchange()]));
         fill(&node, &name, 0..1, 0);
