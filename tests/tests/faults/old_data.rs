@@ -328,6 +328,18 @@ fn pauses_and_queue_updates_are_read_from_the_snapshot_and_the_log() {
     }
 }
 
+/// A restore has recreated a paused quorum queue with five messages as a classic queue with two.
+#[test]
+fn a_recreated_queue_is_read_from_the_log() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let data = directory.path().join("data");
+    unpack("recreated-queue", "alone", &data);
+    let node = Node::start_as(Setup::on(&data));
+    assert_eq!(Wire::open(&node).ready("q"), 2);
+    assert_eq!(node.ctl_ok(&["list_queues", "-s", "name", "type", "paused"]), "q\tclassic\ttrue\n");
+    assert!(node.ctl_ok(&["list_bindings", "source_name", "destination_name"]).contains("feed\tq"));
+}
+
 #[test]
 fn implicit_queue_types_are_read_from_the_snapshot_and_the_log() {
     let directory = tempfile::tempdir().expect("a temporary directory");
