@@ -11,17 +11,6 @@ use crate::streams::Streams;
 /// A stream with more unsynced files is synced early. A segment has two files, so only small segments reach this limit.
 const MAX_UNSYNCED_FILES: usize = 64;
 
-/// The result of the early syncs of a stream since its last regular sync.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum EarlySync {
-    #[default]
-    None,
-    /// The contents of the files are durable. Their directory still needs a sync.
-    Done,
-    /// The files may be incomplete, so no later sync may succeed.
-    Failed,
-}
-
 impl Streams {
     /// Syncs and closes the files of streams that have many open. If a stream waits for a descriptor, it does so for all streams.
     ///
@@ -41,18 +30,12 @@ impl Streams {
 
 impl Stream {
     fn close_files(&self) -> io::Result<()> {
-        let mut early_sync = self.syncing.lock();
+        let mut state = self.syncing.lock();
         let unsynced = {
             let mut writer = self.writer.lock();
             writer.active = None;
             std::mem::take(&mut writer.unsynced)
         };
-        for (_, file) in unsynced {
-            file.sync().inspect_err(|_| *early_sync = EarlySync::Failed)?;
-            if *early_sync == EarlySync::None {
-                *early_sync = EarlySync::Done;
-            }
-        }
-        Ok(())
+        state.sync_files(&unsynced)
     }
 }

@@ -12,7 +12,6 @@ use storage::File;
 use crate::chunk::{ChunkBuilder, Header};
 use crate::files::{Files, Name};
 use crate::index::{EVERY_BYTES, Place};
-use crate::open_files::EarlySync;
 use crate::record::Record;
 use crate::repair::Repairs;
 use crate::segment::{FIRST_CHUNK, LastChunk, MAGIC, Segment};
@@ -75,12 +74,36 @@ pub struct Stream {
     pub(crate) view: Mutex<View>,
     pub(crate) tracking: Mutex<Tracking>,
     /// Held during a sync. A concurrent sync would find no unsynced files, and return before the data is durable.
-    pub(crate) syncing: Mutex<EarlySync>,
+    pub(crate) syncing: Mutex<SyncState>,
 }
 
 impl std::fmt::Debug for Stream {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Stream").field("id", &self.id).field("status", &self.status()).finish_non_exhaustive()
+    }
+}
+
+/// What the syncs of a stream's files have left to do.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum SyncState {
+    #[default]
+    Clean,
+    /// The contents of the files are durable. Their directory still needs a sync.
+    NeedsDirectory,
+    /// A sync has failed. The system may have dropped the data and reports that only once, so all later syncs fail too.
+    Failed,
+}
+
+impl SyncState {
+    pub(crate) fn sync_files(&mut self, files: &[(Name, Arc<dyn File>)]) -> io::Result<()> {
+        if *self == Self::Failed {
+            return Err(io::Error::other("an earlier sync has failed"));
+        }
+        for (_, file) in files {
+            file.sync().inspect_err(|_| *self = Self::Failed)?;
+            *self = Self::NeedsDirectory;
+        }
+        Ok(())
     }
 }
 
@@ -378,15 +401,12 @@ impl Stream {
     /// # Errors
     /// The disk. What it has is unknown then.
     pub(crate) fn sync(&self) -> io::Result<bool> {
-        let mut early_sync = self.syncing.lock();
-        if *early_sync == EarlySync::Failed {
-            return Err(io::Error::other("an earlier sync has failed"));
-        }
+        let mut state = self.syncing.lock();
         let mut unsynced = self.writer.lock().take_unsynced();
         unsynced.extend(self.staged.lock().iter_mut().flat_map(|staged| staged.writer.take_unsynced()));
-        unsynced.iter().try_for_each(|(_, file)| file.sync())?;
+        state.sync_files(&unsynced)?;
         self.record_start(self.staged.lock().as_ref());
-        Ok(std::mem::take(&mut *early_sync) == EarlySync::Done || !unsynced.is_empty())
+        Ok(std::mem::take(&mut *state) == SyncState::NeedsDirectory)
     }
 }
 

@@ -13,7 +13,7 @@ use storage::{FileSystem, StorageError};
 use crate::bad_blocks::REPLACEMENT_SUFFIX;
 use crate::files::{Files, Name, index_of, segment_of};
 use crate::repair::Repairs;
-use crate::stream::Stream;
+use crate::stream::{Stream, SyncState};
 use crate::tracking::State;
 
 /// Segments and their sizes. A missing segment, of which only the index is left, has size 0.
@@ -217,15 +217,17 @@ impl Streams {
     /// Makes last all that was appended to these before the call.
     ///
     /// # Errors
-    /// The disk. What it has is unknown then: the node has to read its log again.
+    /// The disk. What it has is unknown then: the node has to read its log again. Later syncs of these streams fail too.
     pub fn sync(&self, streams: impl IntoIterator<Item = u64>) -> Result<(), StorageError> {
-        let mut any = false;
-        for stream in streams.into_iter().filter_map(|stream| self.find(stream)) {
-            any |= stream.sync().map_err(StorageError::io("sync", &*self.dir))?;
-        }
-        if any {
-            self.fs.sync_dir(&self.dir).map_err(StorageError::io("sync", &*self.dir))?;
-        }
-        Ok(())
+        let streams: Vec<_> = streams.into_iter().filter_map(|stream| self.find(stream)).collect();
+        let sync = || {
+            let mut any = false;
+            for stream in &streams {
+                any |= stream.sync()?;
+            }
+            if any { self.fs.sync_dir(&self.dir) } else { Ok(()) }
+        };
+        let fail_all = |_: &io::Error| streams.iter().for_each(|stream| *stream.syncing.lock() = SyncState::Failed);
+        sync().inspect_err(fail_all).map_err(StorageError::io("sync", &*self.dir))
     }
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
 use bytes::Bytes;
-use storage::{FileSystem, SimFs, SimRng};
+use storage::{FileSystem, SimFault, SimFs, SimRng};
 use warrenmq_stream::{
     ChunkBuilder, Entries, Entry, FilterSpec, Finding, OffsetSpec, Patched, ReadError, Reader, Record, RecordBuilder,
     Settings, State, Stream, Streams, Supply,
@@ -564,6 +564,20 @@ fn staged_chunks_are_invisible_until_they_are_committed_and_yield_to_the_log() {
     target.commit_staged(source.state()).expect("the disk works");
     assert_eq!(from(&target, OffsetSpec::First), (0..90).collect::<Vec<_>>());
     assert_eq!(contents(&target_fs), contents(&source_fs));
+}
+
+#[test]
+fn no_sync_succeeds_after_a_failed_one() {
+    for is_early in [false, true] {
+        let fs = SimFs::new(1);
+        let streams = open(&fs);
+        let stream = streams.of(7);
+        stream.configure(Settings { segment_bytes: 1, ..Settings::default() });
+        (0..50).for_each(|time| append(&stream, 1, time));
+        fs.fail_after(SimFault::Sync, 0);
+        assert!(if is_early { streams.close_excess_files().is_err() } else { streams.sync([7]).is_err() });
+        assert!(streams.sync([7]).is_err());
+    }
 }
 
 #[test]
