@@ -13,6 +13,12 @@ impl Failure {
         let _ = self.0.set(why.to_string());
     }
 
+    /// Whether the node has failed. Its tasks keep running until the shutdown is complete.
+    #[must_use]
+    pub fn is_set(&self) -> bool {
+        self.0.initialized()
+    }
+
     /// Waits for a reason.
     pub async fn wait(&self) -> &str {
         self.0.wait().await

@@ -291,6 +291,10 @@ impl ReplicaState {
         if !is_due || snapshots.is_storing || applied == 0 || self.is_stopped {
             return;
         }
+        // The state can lack the effects of an applied entry, so the next start must replay the log.
+        if self.context.failure().is_set() {
+            return;
+        }
         let streams = streams_of(&self.queues);
         let Some(states) = states_of(self.context.store().streams(), &streams) else { return };
         (snapshots.is_storing, snapshots.is_due, snapshots.applied_bytes) = (true, false, 0);

@@ -78,13 +78,14 @@ impl StreamAppends {
     /// # Errors
     /// As [`StreamAppends::add`].
     pub(crate) fn finish(&mut self, now_ms: u64) -> io::Result<bool> {
-        let mut has_new_segment = false;
+        let (mut has_new_segment, mut appended) = (false, Ok(()));
         for (_, stream, chunk) in self.chunks.drain(..) {
             self.last_ms = Some(now_ms);
-            stream.append(chunk, now_ms.cast_signed())?;
+            // The other streams get their chunks also after an error. Their later offsets would otherwise differ between the replicas.
+            appended = appended.and(stream.append(chunk, now_ms.cast_signed()));
             has_new_segment |= stream.take_new_segment();
         }
-        Ok(has_new_segment)
+        appended.map(|()| has_new_segment)
     }
 }
 
@@ -143,4 +144,29 @@ pub(crate) fn replay(
         };
         append().map_err(StorageError::io("write", store.dir()))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use bytes::Bytes;
+    use storage::{SimFault, SimFs};
+
+    use super::*;
+
+    #[test]
+    fn a_failed_write_does_not_drop_the_chunks_of_other_streams() {
+        let fs = SimFs::new(1);
+        let streams = Streams::open(Arc::new(fs.clone()), Path::new("data/streams")).expect("the disk works");
+        let mut appends = StreamAppends::default();
+        for id in [1, 2] {
+            let mut chunk = ChunkBuilder::default();
+            chunk.message(&[&Bytes::from_static(b"message")], b"");
+            appends.chunks.push((QueueId(id), streams.of(id), chunk));
+        }
+        fs.fail_after(SimFault::Write, 0);
+        assert!(appends.finish(0).is_err());
+        assert_eq!([1, 2].map(|id| streams.of(id).logged_end()), [1, 1]);
+    }
 }
