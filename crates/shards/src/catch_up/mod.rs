@@ -208,6 +208,10 @@ impl Transfers {
         if !is_incremental && (state.is_moving() || state.report_missing_files()) {
             return;
         }
+        // The streams of a failed node can lack the messages of applied entries.
+        if state.context.failure().is_set() {
+            return;
+        }
         let (streams, ids) = (state.context.store().streams(), streams_of(&state.queues));
         let Some(mut states) = states_of(streams, &ids) else { return };
         if !state.context.peers().all_support(FeatureLevel::NEGOTIATED) && !is_incremental {

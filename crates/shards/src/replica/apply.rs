@@ -7,6 +7,7 @@ use queue::{CommittedMessage, Journal, Machine, Message, QueueId, Targets};
 use storage::FileKind;
 
 use super::{Clients, Replica};
+use crate::streams::appends::StreamAppends;
 
 impl Replica {
     /// Applies an entry. The replicated state changes in the same way on every replica.
@@ -159,6 +160,11 @@ impl Replica {
                 is_gone = true;
                 continue;
             }
+            // After a failure, a stream can lack earlier messages, and this one would get a wrong offset. The next start replays it.
+            if self.state.context.failure().is_set() {
+                is_gone |= StreamAppends::may_reject(message);
+                continue;
+            }
             let added = self.stream_appends.add(self.state.context.store().streams(), queue, message, now_ms);
             if matches!(added, Ok(false)) {
                 is_gone = true;
@@ -176,6 +182,9 @@ impl Replica {
     }
 
     fn finish_appends(&mut self, now_ms: u64) {
+        if self.state.context.failure().is_set() {
+            return self.stream_appends.discard();
+        }
         match self.stream_appends.finish(now_ms) {
             Ok(false) => {}
             Ok(true) => self.state.context.retention_is_due.notify_one(),

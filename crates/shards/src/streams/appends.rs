@@ -73,6 +73,19 @@ impl StreamAppends {
         Ok(true)
     }
 
+    /// Whether [`StreamAppends::add`] can return `false` for a message.
+    pub(crate) fn may_reject(message: &Message) -> bool {
+        message.is_record() && {
+            let (data, trailer) = message.record();
+            matches!(Record::decode(data, trailer), Some(Record::Chunks(_)))
+        }
+    }
+
+    /// Drops the open chunks, which can be incomplete after a failure.
+    pub(crate) fn discard(&mut self) {
+        self.chunks.clear();
+    }
+
     /// Appends the chunks, which makes their messages readable. Returns whether a stream has begun a segment.
     ///
     /// # Errors
