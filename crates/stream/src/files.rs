@@ -7,9 +7,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use storage::{File, FileSystem, StorageError, TolerantReader};
 
 use crate::segment::Segment;
+use crate::stream::SyncState;
 
 const SEGMENT: &str = "segment";
 const INDEX: &str = "index";
@@ -27,12 +29,14 @@ pub(crate) struct Name {
 pub(crate) struct Files {
     pub(crate) fs: Arc<dyn FileSystem>,
     dir: Arc<Path>,
+    /// Shared by all streams, and held during a sync of the directory. No other lock is taken meanwhile.
+    dir_state: Arc<Mutex<SyncState>>,
     stream: u64,
 }
 
 impl Files {
-    pub(crate) fn new(fs: Arc<dyn FileSystem>, dir: Arc<Path>, stream: u64) -> Self {
-        Self { fs, dir, stream }
+    pub(crate) fn new(fs: Arc<dyn FileSystem>, dir: Arc<Path>, dir_state: Arc<Mutex<SyncState>>, stream: u64) -> Self {
+        Self { fs, dir, dir_state, stream }
     }
 
     pub(crate) fn segment(&self, name: Name) -> PathBuf {
@@ -77,7 +81,29 @@ impl Files {
     }
 
     pub(crate) fn sync_dir(&self) -> io::Result<()> {
-        self.fs.sync_dir(&self.dir)
+        self.request_dir_sync();
+        self.sync_dir_if_requested()
+    }
+
+    pub(crate) fn request_dir_sync(&self) {
+        let mut state = self.dir_state.lock();
+        if *state == SyncState::Clean {
+            *state = SyncState::NeedsDirectory;
+        }
+    }
+
+    /// Waits for a concurrent sync. Fails if any earlier sync of the directory has failed, whichever stream requested it.
+    pub(crate) fn sync_dir_if_requested(&self) -> io::Result<()> {
+        let mut state = self.dir_state.lock();
+        match *state {
+            SyncState::Clean => Ok(()),
+            SyncState::Failed => Err(io::Error::other("an earlier sync of the directory has failed")),
+            SyncState::NeedsDirectory => {
+                let synced = self.fs.sync_dir(&self.dir);
+                *state = if synced.is_ok() { SyncState::Clean } else { SyncState::Failed };
+                synced
+            }
+        }
     }
 
     /// Removes a segment and its index. The index goes first: an index without a segment means that the segment was lost.

@@ -396,17 +396,20 @@ impl Stream {
         Ok(())
     }
 
-    /// Makes last what was appended, as far as the files go; their names are the caller's to sync. Returns whether there was anything.
+    /// Syncs the written files, and requests a sync of their directory, which the caller must run.
     ///
     /// # Errors
     /// The disk. What it has is unknown then.
-    pub(crate) fn sync(&self) -> io::Result<bool> {
+    pub(crate) fn sync(&self) -> io::Result<()> {
         let mut state = self.syncing.lock();
         let mut unsynced = self.writer.lock().take_unsynced();
         unsynced.extend(self.staged.lock().iter_mut().flat_map(|staged| staged.writer.take_unsynced()));
         state.sync_files(&unsynced)?;
         self.record_start(self.staged.lock().as_ref());
-        Ok(std::mem::take(&mut *state) == SyncState::NeedsDirectory)
+        if std::mem::take(&mut *state) == SyncState::NeedsDirectory {
+            self.files.request_dir_sync();
+        }
+        Ok(())
     }
 }
 

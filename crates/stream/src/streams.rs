@@ -23,6 +23,7 @@ pub(crate) type Found = Vec<(Name, u64)>;
 pub struct Streams {
     fs: Arc<dyn FileSystem>,
     dir: Arc<Path>,
+    dir_state: Arc<Mutex<SyncState>>,
     streams: RwLock<FxHashMap<u64, Arc<Stream>>>,
     /// What an earlier run left, until somebody says how far it is.
     pub(crate) found: Mutex<FxHashMap<u64, Found>>,
@@ -70,6 +71,7 @@ impl Streams {
             starts: Mutex::new(crate::start::load(&*fs, dir)),
             fs,
             dir: dir.into(),
+            dir_state: Arc::default(),
             streams: RwLock::default(),
             found: Mutex::new(found),
             replayed_starts: Mutex::default(),
@@ -95,7 +97,7 @@ impl Streams {
     }
 
     pub(crate) fn files(&self, stream: u64) -> Files {
-        Files::new(Arc::clone(&self.fs), Arc::clone(&self.dir), stream)
+        Files::new(Arc::clone(&self.fs), Arc::clone(&self.dir), Arc::clone(&self.dir_state), stream)
     }
 
     /// A stream that is known.
@@ -217,17 +219,11 @@ impl Streams {
     /// Makes last all that was appended to these before the call.
     ///
     /// # Errors
-    /// The disk. What it has is unknown then: the node has to read its log again. Later syncs of these streams fail too.
+    /// The disk. What it has is unknown then: the node has to read its log again. Later syncs of the affected streams fail too.
     pub fn sync(&self, streams: impl IntoIterator<Item = u64>) -> Result<(), StorageError> {
         let streams: Vec<_> = streams.into_iter().filter_map(|stream| self.find(stream)).collect();
-        let sync = || {
-            let mut any = false;
-            for stream in &streams {
-                any |= stream.sync()?;
-            }
-            if any { self.fs.sync_dir(&self.dir) } else { Ok(()) }
-        };
-        let fail_all = |_: &io::Error| streams.iter().for_each(|stream| *stream.syncing.lock() = SyncState::Failed);
-        sync().inspect_err(fail_all).map_err(StorageError::io("sync", &*self.dir))
+        let Some(first) = streams.first() else { return Ok(()) };
+        let synced = streams.iter().try_for_each(|stream| stream.sync());
+        synced.and_then(|()| first.files.sync_dir_if_requested()).map_err(StorageError::io("sync", &*self.dir))
     }
 }

@@ -112,6 +112,7 @@ impl ArrivingSegment {
         let verified = segment::verify_and_index(&Segment::new(self.name, self.written), &reader, &*index)?;
         self.file.sync()?;
         index.sync()?;
+        self.files.sync_dir()?;
         self.is_finished = true;
         Ok(Arrived { name: self.name, bytes: self.written, verified })
     }

@@ -581,6 +581,19 @@ fn no_sync_succeeds_after_a_failed_one() {
 }
 
 #[test]
+fn a_received_segment_has_a_durable_name() {
+    for seed in 0..20 {
+        let fs = SimFs::new(seed);
+        let streams = open(&fs);
+        let mut segment = streams.receive(7, 1, 0).expect("the disk works");
+        segment.write(b"WMQSTRM1").expect("there is space");
+        segment.finish().expect("the disk works");
+        fs.lose_power();
+        assert_eq!(segment_paths(&fs).len(), 1, "seed {seed}");
+    }
+}
+
+#[test]
 fn staging_resumes_at_its_checkpoint_after_a_power_failure_at_any_point() {
     let source_fs = SimFs::new(1);
     let source = filled(&open(&source_fs), 30);
