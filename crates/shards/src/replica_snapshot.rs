@@ -267,6 +267,8 @@ fn restore_streams(
     let restore = |queue: QueueId, state: State, staged_end: u64| {
         if is_replicated {
             store.streams().detect_lost_start(queue.0, state.generation, state.next_offset.max(staged_end));
+        } else if !store.accepts_damage() {
+            store.streams().note_lost_start(queue.0, state.generation, state.next_offset);
         }
         store.streams().restore_with_staged(queue.0, state, staged_end)
     };

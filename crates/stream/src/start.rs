@@ -40,14 +40,36 @@ impl Streams {
     /// Registers the offsets between a stream's marker and its oldest file as a missing segment, which other replicas can repair.
     /// Call it before the stream is restored up to the offset `end`.
     pub fn detect_lost_start(&self, stream: u64, generation: u64, end: u64) {
-        let start = *self.of(stream).start.lock();
-        let Some(start) = start.filter(|it| it.generation == generation && it.first_offset < end) else { return };
-        let mut found = self.found.lock();
-        let segments = found.entry(stream).or_default();
-        let position = segments.partition_point(|(name, _)| name.generation < generation);
-        if segments.get(position).is_none_or(|(oldest, _)| *oldest > start) {
-            segments.insert(position, (start, 0));
+        if let Some((start, position)) = self.find_lost_start(stream, generation, end) {
+            self.found.lock().entry(stream).or_default().insert(position, (start, 0));
         }
+    }
+
+    /// Like [`Self::detect_lost_start`], for a stream without other replicas. The stream starts with its oldest remaining file, and
+    /// [`Self::take_lost_starts`] reports the loss.
+    pub fn note_lost_start(&self, stream: u64, generation: u64, end: u64) {
+        if let Some((start, _)) = self.find_lost_start(stream, generation, end) {
+            self.lost_starts.lock().push((stream, start));
+        }
+    }
+
+    /// The path and first offset of each noted segment whose stream still exists.
+    #[must_use]
+    pub fn take_lost_starts(&self) -> Vec<(PathBuf, u64)> {
+        let lost = std::mem::take(&mut *self.lost_starts.lock());
+        lost.into_iter()
+            .filter_map(|(id, name)| Some((self.find(id)?.files.segment(name), name.first_offset)))
+            .collect()
+    }
+
+    /// The segment that a stream's marker names, if its files are missing, and its position among the found segments.
+    fn find_lost_start(&self, stream: u64, generation: u64, end: u64) -> Option<(Name, usize)> {
+        let start = *self.of(stream).start.lock();
+        let start = start.filter(|it| it.generation == generation && it.first_offset < end)?;
+        let found = self.found.lock();
+        let segments = found.get(&stream).map_or(&[][..], Vec::as_slice);
+        let position = segments.partition_point(|(name, _)| name.generation < generation);
+        segments.get(position).is_none_or(|(oldest, _)| *oldest > start).then_some((start, position))
     }
 }
 

@@ -31,6 +31,8 @@ pub struct Streams {
     replayed_starts: Mutex<FxHashMap<u64, Vec<u64>>>,
     /// The markers of the streams that have not been opened yet.
     starts: Mutex<FxHashMap<u64, Name>>,
+    /// See [`Streams::note_lost_start`].
+    pub(crate) lost_starts: Mutex<Vec<(u64, Name)>>,
     unwritten_bytes: Arc<AtomicUsize>,
     pub(crate) repairs: Arc<Repairs>,
 }
@@ -75,6 +77,7 @@ impl Streams {
             streams: RwLock::default(),
             found: Mutex::new(found),
             replayed_starts: Mutex::default(),
+            lost_starts: Mutex::default(),
             unwritten_bytes: Arc::default(),
             repairs: Arc::default(),
         })

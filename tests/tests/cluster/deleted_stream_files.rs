@@ -73,3 +73,22 @@ fn only_the_messages_that_every_node_lacks_are_skipped() {
     assert_eq!(client.delivery().text().parse(), Ok(MESSAGES_PER_SEGMENT));
     assert!(scrub(node).contains("Not repaired: 0"));
 }
+
+#[test]
+fn a_single_node_reports_a_missing_directory() {
+    let mut node = Node::start_with(CONFIG);
+    let arguments = table([("x-queue-type", text("stream"))]);
+    Wire::open(&node).call(queue_declare("stream").with(|m| (m.durable, m.arguments) = (true, arguments)));
+    fill(&node);
+    await_compaction(&node);
+    let is_reported = |node: &Node| {
+        String::from_utf8_lossy(&node.ctl(&["problems"]).stdout).contains("files of a stream are missing")
+    };
+    node.kill();
+    node.restart();
+    assert!(!is_reported(&node));
+    node.kill();
+    fs::remove_dir_all(node.data_dir().join("streams")).expect("the directory exists");
+    node.restart();
+    assert!(is_reported(&node), "{}", node.log());
+}

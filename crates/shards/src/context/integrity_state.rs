@@ -53,7 +53,7 @@ pub(crate) enum Subject {
     Snapshot(String),
     /// Corruption that kept the node from starting.
     Startup,
-    /// A file that is rewritten as soon as its corruption is found.
+    /// A file that is rewritten as soon as its corruption is found, or that has no repair.
     Other(PathBuf),
 }
 

@@ -26,6 +26,10 @@ pub fn start_integrity_tasks(shards: &Arc<Shards>) {
         abort_on_panic::spawn(stream_repair::repair_streams(Arc::clone(shards)));
         abort_on_panic::spawn(server::serve(Arc::clone(shards)));
     }
+    for (path, offset) in shards.store().streams().take_lost_starts() {
+        let detail = format!("the oldest files of a stream are missing, from offset {offset} on");
+        shards.integrity().found(Subject::Other(path.clone()), path, &detail);
+    }
     if let Some(pending) = PendingRepair::load(&**shards.store().fs(), shards.store().dir()) {
         shards.integrity().found(Subject::Startup, pending.file.clone(), &pending.detail);
         abort_on_panic::spawn(finish_startup_repair(Arc::clone(shards), pending));
