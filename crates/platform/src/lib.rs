@@ -51,6 +51,12 @@ pub fn sync_data(file: &File) -> io::Result<()> {
     Ok(synced?)
 }
 
+/// Whether the file system of a path has a fixed number of inodes, and none is free.
+#[must_use]
+pub fn lacks_inodes(path: &std::path::Path) -> bool {
+    rustix::fs::statvfs(path).is_ok_and(|stat| stat.f_files > 0 && stat.f_favail == 0)
+}
+
 /// Whether a file system reports an invalid structure, such as a corrupt inode. Only Linux has an error code for that.
 #[must_use]
 pub fn is_corrupt_structure(error: &io::Error) -> bool {

@@ -12,14 +12,19 @@ use crate::streams::Streams;
 const MAX_UNSYNCED_FILES: usize = 64;
 
 impl Streams {
+    /// Whether a stream waits for a file descriptor.
+    #[must_use]
+    pub fn lacks_descriptor(&self) -> bool {
+        self.has_unwritten() && self.all().iter().any(|it| it.writer.lock().lacks_descriptor)
+    }
+
     /// Syncs and closes the files of streams that have many open. If a stream waits for a descriptor, it does so for all streams.
     ///
     /// # Errors
     /// A sync has failed. The node has to replay its log.
     pub fn close_excess_files(&self) -> io::Result<()> {
-        let streams = self.all();
-        let is_exhausted = self.has_unwritten() && streams.iter().any(|it| it.writer.lock().lacks_descriptor);
-        for stream in streams {
+        let is_exhausted = self.lacks_descriptor();
+        for stream in self.all() {
             if is_exhausted || stream.writer.lock().unsynced.len() > MAX_UNSYNCED_FILES {
                 stream.close_files()?;
             }

@@ -74,16 +74,31 @@ impl Admin {
             } else {
                 format!("and the limit is {}", size(limit))
             };
-            problems.push(problem(
-                "disk_alarm",
-                alarm_severity,
-                format!("{alarm_effect}: disk alarm on node {node}"),
-                format!("Free disk space is {}, {reason}{largest}", size(free)),
-                format!(
-                    "Free space on the file system of {}: delete other files, or consume the queued messages",
-                    own.get("db_dir").and_then(serde_json::Value::as_str).unwrap_or_default()
-                ),
-            ));
+            let (store, dir) =
+                (self.node.store(), own.get("db_dir").and_then(serde_json::Value::as_str).unwrap_or_default());
+            let cannot_create_file = free >= limit && store.is_full();
+            let (cause, next_step) = if cannot_create_file && platform::lacks_inodes(store.dir()) {
+                (
+                    "The file system has no free inodes, so the node cannot create files".to_owned(),
+                    format!(
+                        "Delete files on the file system of {dir}. Look for streams with many small segments: rabbitmqctl list_queues name segments"
+                    ),
+                )
+            } else if cannot_create_file && store.streams().lacks_descriptor() {
+                (
+                    "The node has no free file descriptors, so it cannot open stream files".to_owned(),
+                    "Raise the limit (LimitNOFILE in systemd, or ulimit -n) and restart the node".to_owned(),
+                )
+            } else {
+                (
+                    format!("Free disk space is {}, {reason}{largest}", size(free)),
+                    format!(
+                        "Free space on the file system of {dir}: delete other files, or consume the queued messages"
+                    ),
+                )
+            };
+            let title = format!("{alarm_effect}: disk alarm on node {node}");
+            problems.push(problem("disk_alarm", alarm_severity, title, cause, next_step));
         } else if self.node.store().log().awaits_space() {
             problems.push(problem(
                 "no_space_for_message",
