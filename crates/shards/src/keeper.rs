@@ -27,6 +27,9 @@ const RETRY_AFTER: Duration = Duration::from_secs(10);
 const REWRITE_INTERVAL: Duration = Duration::from_secs(2);
 /// The compaction of a full log with little live data leaves this fraction of a log file free for snapshots.
 const COPY_MARGIN_DIVISOR: u64 = 4;
+/// An oversized log file is compacted early when the free space is below this multiple of its size. One part is for the copy, and the
+/// rest is for the entries that arrive meanwhile.
+const OVERSIZED_ROOM_FILES: u64 = 3;
 
 /// The task.
 pub struct LogKeeper {
@@ -89,6 +92,9 @@ impl LogKeeper {
         if self.moving.strong_count() > 0 {
             return;
         }
+        if self.is_losing_room_for_oversized_file() {
+            log.reclaim_dead_space();
+        }
         let may_compact = !self.shards.has_pinned_files();
         if may_compact && (self.delete_dead() || self.compact_log(now, is_idle) || self.rewrite(now)) {
             return;
@@ -132,6 +138,17 @@ impl LogKeeper {
         }
         self.compacted = Some((files, now));
         true
+    }
+
+    /// Whether the oldest log file will soon be too large to copy. The log keeps room only for a file of the configured size.
+    fn is_losing_room_for_oversized_file(&self) -> bool {
+        let store = self.shards.store();
+        let bytes = store.log().oldest_file_bytes();
+        bytes > u64::from(self.shards.settings().log_file_bytes)
+            && store
+                .fs()
+                .free_bytes(store.dir())
+                .is_ok_and(|free| (bytes..bytes * OVERSIZED_ROOM_FILES).contains(&free))
     }
 
     /// Whether the log needs its dead space to continue. With less room, a copy could take the space of a snapshot.

@@ -81,7 +81,9 @@ impl Log {
             }
             // An upper bound, because messages with a shared body become a single segment.
             copied += file.live().min(file.end.into());
-            if due.is_some() && copied > COPY_OUT_BYTES {
+            // Space may be short, and an oversized file needs more than the log keeps free.
+            let is_oversized = number < state.reclaim_before && file.header.capacity > self.shared.options.file_bytes;
+            if due.is_some() && (copied > COPY_OUT_BYTES || is_oversized) {
                 break;
             }
             excess = excess.saturating_sub(u64::from(file.header.capacity));
@@ -129,6 +131,11 @@ impl Log {
     /// The oldest file of the log: what lies in earlier ones is in segments.
     pub fn oldest_file(&self) -> FileNumber {
         self.shared.state.read().files.keys().next().copied().unwrap_or_default()
+    }
+
+    /// The size of the oldest file. It can exceed [`super::LogOptions::file_bytes`] after that option was lowered, or for a large entry.
+    pub fn oldest_file_bytes(&self) -> u64 {
+        self.shared.state.read().files.values().next().map_or(0, |file| file.header.capacity.into())
     }
 
     /// Where the log ends, as far as it is durable: file and offset.
