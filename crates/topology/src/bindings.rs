@@ -96,9 +96,14 @@ impl Bindings {
         if self.by_key.contains_key(&key) {
             return None;
         }
+        let id = self.next_id();
+        Some(self.index(key, Binding { id, source, destination, routing_key, arguments: arguments.clone(), since }))
+    }
+
+    fn next_id(&mut self) -> BindingId {
         let id = BindingId(self.made);
         self.made += 1;
-        Some(self.index(key, Binding { id, source, destination, routing_key, arguments: arguments.clone(), since }))
+        id
     }
 
     fn index(&mut self, key: BindingKey, binding: Binding) -> &Binding {
@@ -394,12 +399,18 @@ impl Topology {
     }
 
     /// Gives detached bindings to a destination that has none. They keep their numbers, so hashing exchanges keep their mapping.
-    pub(super) fn attach_bindings(&mut self, bindings: Vec<Binding>, destination: Destination) {
+    ///
+    /// A binding that becomes durable gets a new number. A snapshot stores transient bindings after durable ones, so its previous position
+    /// among the durable bindings differs between nodes. `was_durable` describes the previous destination.
+    pub(super) fn attach_bindings(&mut self, bindings: Vec<Binding>, destination: Destination, was_durable: bool) {
         let name = Arc::clone(self.name_of(destination));
         for mut binding in bindings {
             binding.destination = destination;
+            let (target, is_durable) = (self.target(destination), self.joins_durable(binding.source, destination));
+            if is_durable && !was_durable {
+                binding.id = self.bindings.next_id();
+            }
             let (id, source) = (binding.id, binding.source);
-            let (target, is_durable) = (self.target(destination), self.joins_durable(source, destination));
             let binding = self.bindings.index(binding.key(), binding);
             self.exchanges.get_mut(source).table.add(binding, &name, is_durable, target);
             self.note_binding(id, true);

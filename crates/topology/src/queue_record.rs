@@ -454,7 +454,7 @@ impl Topology {
             record = Arc::new(QueueRecord { is_paused: true, ..QueueRecord::clone(&record) });
             self.replace_queue(&record);
         }
-        self.attach_bindings(bindings, Destination::Queue(record.id));
+        self.attach_bindings(bindings, Destination::Queue(record.id), previous.durable);
         Ok(record)
     }
 

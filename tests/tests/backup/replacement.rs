@@ -9,7 +9,7 @@ use amq_protocol::types::{AMQPValue, FieldTable};
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::methods::{
     consume, exchange_bind, exchange_declare, exchange_delete, exchange_unbind, publish, queue_bind, queue_declare,
-    table, text,
+    queue_delete, table, text,
 };
 use warrenmq_tests::{Node, Setup, Wire, With as _, eventually};
 
@@ -185,6 +185,32 @@ fn a_hashing_exchange_keeps_its_mapping() {
     succeeds(restore(node, &path, &REPLACE));
     worker.expect::<basic::Cancel>();
     assert_eq!(distribute(cluster.node(2)), before);
+}
+
+/// Only this position is the same on a node that has loaded a metadata snapshot and on one that has applied the log.
+#[test]
+fn a_queue_that_becomes_durable_stays_after_the_durable_queues_of_a_hash_ring() {
+    let (node, names) = (Node::start(), ["a", "b", "c"]);
+    for name in names {
+        declare(&node, name, FieldTable::default());
+    }
+    let (path, mut client) = (back_up(&node), Wire::open(&node));
+    client.call(queue_delete("a"));
+    client.call(queue_declare("a"));
+    client.call(exchange_declare("keys", "x-consistent-hash").with(|m| m.durable = true));
+    for name in names {
+        client.call(queue_bind(name, "keys", "1"));
+    }
+    let distribute = || {
+        for key in 0..12 {
+            publish_all(&node, "keys", &key.to_string(), [(BasicProperties::default(), body(key, 0))]);
+        }
+        names.map(|name| Vec::from_iter(drain(&node, name).into_iter().map(|message| message.body)))
+    };
+    let before = distribute();
+    succeeds(restore(&node, &path, &REPLACE));
+    client.call(queue_declare("a").with(|m| m.durable = true));
+    assert_eq!(distribute(), before);
 }
 
 #[test]
