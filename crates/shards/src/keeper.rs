@@ -27,15 +27,16 @@ const RETRY_AFTER: Duration = Duration::from_secs(10);
 const REWRITE_INTERVAL: Duration = Duration::from_secs(2);
 /// The compaction of a full log with little live data leaves this fraction of a log file free for snapshots.
 const COPY_MARGIN_DIVISOR: u64 = 4;
-/// An oversized log file is compacted early when the free space is below this multiple of its size. One part is for the copy, and the
-/// rest is for the entries that arrive meanwhile.
-const OVERSIZED_ROOM_FILES: u64 = 3;
 
 /// The task.
 pub struct LogKeeper {
     shards: Arc<Shards>,
     /// Alive while a shard or a background thread works for the keeper.
     moving: Weak<()>,
+    /// The newest log file at startup. Only the files up to it can have an earlier `message_log.file_size`.
+    last_inherited_file: FileNumber,
+    /// The log leaves room for the copy of an oversized file.
+    keeps_copy_room: bool,
     /// The log files whose compaction was requested last, and when.
     compacted: Option<(RangeInclusive<FileNumber>, Instant)>,
     rewritten: Instant,
@@ -61,6 +62,8 @@ impl LogKeeper {
             compacted: None,
             rewritten: now,
             due: FxHashMap::default(),
+            last_inherited_file: end.0,
+            keeps_copy_room: false,
             end,
             quiet_since: now,
             has_freed_spares: false,
@@ -88,12 +91,10 @@ impl LogKeeper {
             (self.end, self.quiet_since) = (end, now);
             self.has_freed_spares = false;
         }
+        self.keeps_copy_room = self.keep_copy_room();
         let is_idle = now.duration_since(self.quiet_since) >= IDLE_AFTER;
         if self.moving.strong_count() > 0 {
             return;
-        }
-        if self.is_losing_room_for_oversized_file() {
-            log.reclaim_dead_space();
         }
         let may_compact = !self.shards.has_pinned_files();
         if may_compact && (self.delete_dead() || self.compact_log(now, is_idle) || self.rewrite(now)) {
@@ -111,6 +112,17 @@ impl LogKeeper {
                 shards.store().log().release_unused_files()
             });
         }
+    }
+
+    /// Makes the log leave room for the copy of a file that is larger than the configured size, and returns whether it does. If the disk
+    /// lacks that room from the outset, the log may use the remaining space, because waiting would free nothing.
+    fn keep_copy_room(&self) -> bool {
+        let store = self.shards.store();
+        let bytes = store.log().oversized_file_bytes(self.last_inherited_file);
+        let has_room = || store.fs().free_bytes(store.dir()).is_ok_and(|free| free >= bytes);
+        let keeps_room = bytes > 0 && (self.keeps_copy_room || has_room());
+        store.log().set_extra_free_bytes(if keeps_room { bytes } else { 0 });
+        keeps_room
     }
 
     fn delete_dead(&mut self) -> bool {
@@ -138,17 +150,6 @@ impl LogKeeper {
         }
         self.compacted = Some((files, now));
         true
-    }
-
-    /// Whether the oldest log file will soon be too large to copy. The log keeps room only for a file of the configured size.
-    fn is_losing_room_for_oversized_file(&self) -> bool {
-        let store = self.shards.store();
-        let bytes = store.log().oldest_file_bytes();
-        bytes > u64::from(self.shards.settings().log_file_bytes)
-            && store
-                .fs()
-                .free_bytes(store.dir())
-                .is_ok_and(|free| (bytes..bytes * OVERSIZED_ROOM_FILES).contains(&free))
     }
 
     /// Whether the log needs its dead space to continue. With less room, a copy could take the space of a snapshot.

@@ -81,9 +81,7 @@ impl Log {
             }
             // An upper bound, because messages with a shared body become a single segment.
             copied += file.live().min(file.end.into());
-            // Space may be short, and an oversized file needs more than the log keeps free.
-            let is_oversized = number < state.reclaim_before && file.header.capacity > self.shared.options.file_bytes;
-            if due.is_some() && (copied > COPY_OUT_BYTES || is_oversized) {
+            if due.is_some() && copied > COPY_OUT_BYTES {
                 break;
             }
             excess = excess.saturating_sub(u64::from(file.header.capacity));
@@ -133,9 +131,18 @@ impl Log {
         self.shared.state.read().files.keys().next().copied().unwrap_or_default()
     }
 
-    /// The size of the oldest file. It can exceed [`super::LogOptions::file_bytes`] after that option was lowered, or for a large entry.
-    pub fn oldest_file_bytes(&self) -> u64 {
-        self.shared.state.read().files.values().next().map_or(0, |file| file.header.capacity.into())
+    /// The size of the largest file up to `last` that exceeds [`super::LogOptions::file_bytes`], or 0. The newest file does not count,
+    /// because it cannot be compacted.
+    pub fn oversized_file_bytes(&self, last: FileNumber) -> u64 {
+        let state = self.shared.state.read();
+        let older = state.files.iter().take(state.files.len().saturating_sub(1));
+        let sizes = older.take_while(|(number, _)| **number <= last).map(|(_, file)| file.header.capacity);
+        sizes.filter(|bytes| *bytes > self.shared.options.file_bytes).max().map_or(0, u64::from)
+    }
+
+    /// Makes new files leave this much space free in addition to [`super::LogOptions::min_free_bytes`].
+    pub fn set_extra_free_bytes(&self, bytes: u64) {
+        self.shared.pool.extra_free_bytes.store(bytes, Ordering::Relaxed);
     }
 
     /// Where the log ends, as far as it is durable: file and offset.

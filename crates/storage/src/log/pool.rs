@@ -41,6 +41,8 @@ pub(crate) struct Pool {
     is_awaited: AtomicBool,
     /// The disk is below its free space limit.
     pub(crate) is_space_low: AtomicBool,
+    /// See [`super::Log::set_extra_free_bytes`].
+    pub(crate) extra_free_bytes: AtomicU64,
     /// Bytes that the log has written.
     written: AtomicU64,
     waiting: Mutex<Waiting>,
@@ -126,6 +128,7 @@ impl Pool {
             making: Mutex::new(()),
             is_awaited: AtomicBool::new(false),
             is_space_low: AtomicBool::new(false),
+            extra_free_bytes: AtomicU64::new(0),
             written: AtomicU64::new(0),
             waiting: Mutex::new(waiting),
         })
@@ -347,7 +350,9 @@ impl Pool {
             Kind::Free if log_files == 1 => {
                 (self.options.file_bytes, self.options.min_free_bytes / SECOND_FILE_DIVISOR)
             }
-            Kind::Free => (self.options.file_bytes, self.options.min_free_bytes),
+            Kind::Free => {
+                (self.options.file_bytes, self.options.min_free_bytes + self.extra_free_bytes.load(Ordering::Relaxed))
+            }
             // The log is using the space of the last reserve file that it deleted.
             Kind::Reserve if self.waiting.lock().is_space_released => {
                 (self.options.reserve_bytes, self.options.reserve_bytes.into())
