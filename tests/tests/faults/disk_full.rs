@@ -162,8 +162,11 @@ fn a_backlog_on_a_small_disk_does_not_block_other_queues() {
         }
     };
     let mut parked = Publisher::new(&node, "parked");
-    parked.publish_until_blocked(200);
-    parked.finish();
+    // A short alarm can interrupt the publisher.
+    while parked.next <= 200 {
+        parked.publish_until_blocked(201 - parked.next);
+        parked.finish();
+    }
     pass_messages(&node, 600);
     // An idle node deletes its spare file, and must be able to create it again.
     node.kill();
