@@ -179,6 +179,23 @@ fn a_backlog_on_a_small_disk_does_not_block_other_queues() {
     assert_eq!(numbers_in(&node, "parked"), (1..=200).collect::<Vec<_>>());
 }
 
+#[test]
+fn a_backlog_in_larger_log_files_does_not_block_other_queues() {
+    let Some(disk) = SmallDisk::mount(62) else { return };
+    let with_size = |size| setup(&disk, &format!("message_log.file_size = {size}\ndisk_free_limit.absolute = 1MB\n"));
+    let publish_all = |mut publisher: Publisher, count: u64| {
+        while publisher.next <= count {
+            publisher.publish_until_blocked(4);
+            publisher.finish();
+        }
+    };
+    let mut node = Node::start_as(with_size("8MiB"));
+    publish_all(Publisher::new(&node, "parked"), 980);
+    node.restart_as(with_size("1MiB")).expect("the node starts");
+    publish_all(Publisher::with_arguments(&node, "flow", table([("x-max-length", AMQPValue::LongInt(1))])), 1200);
+    assert_eq!(numbers_in(&node, "parked"), (1..=980).collect::<Vec<_>>());
+}
+
 /// A publisher of numbered messages.
 struct Publisher {
     c: Wire,
