@@ -50,6 +50,8 @@ struct Message {
     holder: Option<Holder>,
     /// Who had it last.
     seen_by: Option<Holder>,
+    /// A partition has left it with two clients. The next leader gives it to the one whose node reports first.
+    is_contested: bool,
     /// Somebody said that it is to go.
     may_be_gone: bool,
     /// Somebody was told that it is gone.
@@ -72,6 +74,8 @@ pub(super) struct Checker {
     next_message: u64,
     /// By host: the last time when what its clients have may have been given to others.
     pub(super) torn_at: Vec<u64>,
+    /// The last time at which the leader of any shard changed.
+    pub(super) leader_changed_at: u64,
     /// All that clients heard, in short.
     pub(super) digest: DefaultHasher,
     pub(super) confirmed: u64,
@@ -89,6 +93,7 @@ impl Checker {
             queues,
             next_message: 1,
             torn_at: Vec::new(),
+            leader_changed_at: 0,
             digest: DefaultHasher::new(),
             confirmed: 0,
             deliveries: 0,
@@ -142,7 +147,9 @@ impl Checker {
         if let Some(holder) = message.holder {
             // A client of a node that was cut off may also be the one who hears late: of the leader that others have left.
             let may_be = holder.since <= self.torn_at[holder.host] || holder.since <= self.torn_at[host];
-            assert!(may_be, "{number} is with two clients: {delivered:?} {message:?}");
+            let is_reassigned = message.is_contested && holder.since <= self.leader_changed_at;
+            assert!(may_be || is_reassigned, "{number} is with two clients: {delivered:?} {message:?}");
+            message.is_contested = true;
         }
         if let Some(before) = message.seen_by.filter(|_| !delivered.redelivered) {
             let may_be = before.since <= self.torn_at[before.host] || before.since <= self.torn_at[host];
@@ -166,9 +173,11 @@ impl Checker {
     pub(super) fn settled(&mut self, settled: &Settled) {
         // Else another client may have been given it meanwhile, and then this one has nothing to say any more.
         let is_sure = settled.since > self.torn_at[settled.host];
+        let has_leader_changed = settled.since <= self.leader_changed_at;
         (settled.queue, settled.message).hash(&mut self.digest);
         let message = self.message(settled.queue, settled.message);
-        message.is_gone |= is_sure && matches!(settled.outcome, Outcome::Ack | Outcome::Discard);
+        let is_reassigned = message.is_contested && has_leader_changed;
+        message.is_gone |= is_sure && !is_reassigned && matches!(settled.outcome, Outcome::Ack | Outcome::Discard);
     }
 
     /// A client is gone, and what it had goes back.

@@ -191,6 +191,7 @@ impl Scenario {
         world.step();
         *rounds = std::mem::take(rounds).into_iter().filter_map(|round| round.advance(world, claims)).collect();
         checker.torn_at.clone_from(&world.torn_at);
+        checker.leader_changed_at = world.leader_changed_at;
         let now = world.now;
         clients.retain(|client| {
             let is_running = client.connection.process(world).is_some();

@@ -154,10 +154,10 @@ impl Process {
         });
     }
 
-    /// Whether it takes itself for the leader of a durable shard.
-    fn leads_any(&self) -> bool {
+    /// The durable shards that this node believes it leads.
+    fn led_shards(&self) -> Vec<ShardId> {
         let groups = self.node.groups();
-        groups.table().shard_ids().any(|shard| groups.status(shard).is_some_and(|view| view.leading))
+        groups.table().shard_ids().filter(|&shard| groups.status(shard).is_some_and(|view| view.leading)).collect()
     }
 
     /// Does something as if it were one of the node's tasks.
@@ -279,6 +279,10 @@ pub(super) struct World {
     pub(super) faults: Faults,
     /// By host: the last moment at which a leader may not have known of its clients, and may have given others what they had.
     pub(super) torn_at: Vec<u64>,
+    /// By host: the shards that it led in the last step.
+    led_shards: Vec<Vec<ShardId>>,
+    /// The last moment at which a node began or ceased to lead a shard.
+    pub(super) leader_changed_at: u64,
     /// All that was written to wires, in short.
     pub(super) digest: DefaultHasher,
     secret: Secret,
@@ -307,6 +311,8 @@ impl World {
             blocked_until,
             faults,
             torn_at: vec![0; hosts.len()],
+            led_shards: Vec::new(),
+            leader_changed_at: 0,
             digest: DefaultHasher::new(),
             hosts,
             secret,
@@ -415,8 +421,13 @@ impl World {
         self.wires.push(wire);
     }
 
-    /// Remembers when nodes were stopped, or not well connected to one that leads.
+    /// Records leader changes, and when nodes were paused or disconnected from a leader.
     fn look_at_links(&mut self) {
+        let led_by = |host| self.process(host).map(Process::led_shards).unwrap_or_default();
+        let led_shards: Vec<_> = (0..self.hosts.len()).map(led_by).collect();
+        if led_shards != self.led_shards {
+            (self.led_shards, self.leader_changed_at) = (led_shards, self.now);
+        }
         let is_blocked = |from: usize, to: usize| self.blocked_until[from][to] >= self.now;
         let knows = |one: &Process, other: &Process| one.node.peers().connected().contains(&other.node.peers().me());
         let is_torn_from = |host: usize, other: usize| {
@@ -425,7 +436,7 @@ impl World {
                 || is_blocked(other, host)
                 || !knows(process, leader)
                 || !knows(leader, process);
-            is_apart && leader.leads_any()
+            is_apart && !self.led_shards[other].is_empty()
         };
         let is_torn = |host: &usize| {
             self.hosts[*host].paused_until >= self.now
