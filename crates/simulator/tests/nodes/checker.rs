@@ -50,12 +50,20 @@ struct Message {
     holder: Option<Holder>,
     /// Who had it last.
     seen_by: Option<Holder>,
-    /// A partition has left it with two clients. The next leader gives it to the one whose node reports first.
-    is_contested: bool,
+    /// The hosts whose clients still held it when a partition caused another delivery.
+    stale_hosts: Vec<usize>,
     /// Somebody said that it is to go.
     may_be_gone: bool,
     /// Somebody was told that it is gone.
     is_gone: bool,
+}
+
+impl Message {
+    /// Whether a stale delivery can have displaced the one that a host received at `since`. The next leader accepts the node that
+    /// reports first. A settlement does not say which of a consumer's two deliveries it is for.
+    fn can_be_displaced(&self, host: usize, since: u64, leader_changed_at: u64) -> bool {
+        self.stale_hosts.iter().any(|&stale| stale == host || since <= leader_changed_at)
+    }
 }
 
 #[derive(Debug, Default)]
@@ -147,9 +155,9 @@ impl Checker {
         if let Some(holder) = message.holder {
             // A client of a node that was cut off may also be the one who hears late: of the leader that others have left.
             let may_be = holder.since <= self.torn_at[holder.host] || holder.since <= self.torn_at[host];
-            let is_reassigned = message.is_contested && holder.since <= self.leader_changed_at;
-            assert!(may_be || is_reassigned, "{number} is with two clients: {delivered:?} {message:?}");
-            message.is_contested = true;
+            let is_displaced = message.can_be_displaced(holder.host, holder.since, self.leader_changed_at);
+            assert!(may_be || is_displaced, "{number} is with two clients: {delivered:?} {message:?}");
+            message.stale_hosts.push(holder.host);
         }
         if let Some(before) = message.seen_by.filter(|_| !delivered.redelivered) {
             let may_be = before.since <= self.torn_at[before.host] || before.since <= self.torn_at[host];
@@ -173,11 +181,11 @@ impl Checker {
     pub(super) fn settled(&mut self, settled: &Settled) {
         // Else another client may have been given it meanwhile, and then this one has nothing to say any more.
         let is_sure = settled.since > self.torn_at[settled.host];
-        let has_leader_changed = settled.since <= self.leader_changed_at;
+        let leader_changed_at = self.leader_changed_at;
         (settled.queue, settled.message).hash(&mut self.digest);
         let message = self.message(settled.queue, settled.message);
-        let is_reassigned = message.is_contested && has_leader_changed;
-        message.is_gone |= is_sure && !is_reassigned && matches!(settled.outcome, Outcome::Ack | Outcome::Discard);
+        let is_displaced = message.can_be_displaced(settled.host, settled.since, leader_changed_at);
+        message.is_gone |= is_sure && !is_displaced && matches!(settled.outcome, Outcome::Ack | Outcome::Discard);
     }
 
     /// A client is gone, and what it had goes back.
