@@ -288,6 +288,23 @@ fn a_node_leaves_without_the_others_only_by_force() {
     assert_eq!(node.ctl_ok(&["list_queues", "name"]).trim(), "");
 }
 
+/// A single node restarts for the first join request, which interrupts the requests of other nodes.
+#[test]
+fn a_join_waits_for_a_node_that_is_restarting() {
+    let mut cluster = Cluster::empty();
+    let (a, b) = (cluster.start_single("a@one"), cluster.start_single("b@two"));
+    let (seed, node, address) = (cluster.node(a), cluster.node(b), cluster.address(a));
+    seed.ctl_ok(&["stop_app"]);
+    let listener = std::net::TcpListener::bind(address).expect("the port is free");
+    std::thread::scope(|scope| {
+        scope.spawn(|| join(node, address));
+        drop(listener.accept().expect("the first request"));
+        drop(listener);
+        seed.ctl_ok(&["start_app"]);
+    });
+    are_complete(node, &["a@one", "b@two"]);
+}
+
 #[test]
 fn what_cannot_join_is_told_why() {
     let mut cluster = Cluster::empty();

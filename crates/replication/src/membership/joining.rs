@@ -29,6 +29,9 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a single node may take to restart in cluster mode after the first request.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long [`check_join`] waits for a closed port. A single node closes its port while it restarts for another node's request, and
+/// gives its clients five seconds to disconnect.
+const CLOSED_PORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause between two requests during that restart.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -72,31 +75,43 @@ impl From<StorageError> for JoinError {
 /// # Errors
 /// The node has not joined. Its data is unchanged unless the disk has failed.
 pub async fn join_cluster(own: &ClusterSettings, data_dir: &Path, address: &str) -> Result<(), JoinError> {
-    let (cluster, contacts) = find_cluster(own, address).await?;
+    let (cluster, contacts) = find_cluster(own, address, Duration::ZERO).await?;
     erase(data_dir).map_err(StorageError::io("empty", data_dir))?;
     let (snapshots, _lock) = open_snapshots(data_dir)?;
     Ok(store_joined(&snapshots, cluster, &contacts)?)
 }
 
-/// Checks that the node at `address` can be joined, without changing this node.
+/// Checks that the node at `address` can be joined, without changing this node. Unlike [`join_cluster`], it waits for a closed port.
 ///
 /// # Errors
 /// As [`join_cluster`].
 pub async fn check_join(own: &ClusterSettings, address: &str) -> Result<(), JoinError> {
-    find_cluster(own, address).await.map(drop)
+    find_cluster(own, address, CLOSED_PORT_TIMEOUT).await.map(drop)
 }
 
-async fn find_cluster(own: &ClusterSettings, address: &str) -> Result<(Id, Contacts), JoinError> {
+async fn find_cluster(
+    own: &ClusterSettings,
+    address: &str,
+    closed_port_timeout: Duration,
+) -> Result<(Id, Contacts), JoinError> {
     let credentials = Credentials::load(own)?;
     let local = temporary_identity(own)?;
-    let deadline = Instant::now() + RESTART_TIMEOUT;
+    let started = Instant::now();
     let mut was_closed = false;
     let response = loop {
         let request =
             timeout(HANDSHAKE_TIMEOUT, request_introduction(local.clone(), &credentials, address, &mut was_closed))
                 .await;
         let response = request.unwrap_or_else(|_| Err(std::io::Error::from(std::io::ErrorKind::TimedOut).into()));
-        if matches!(response, Ok(Some(_))) || !was_closed || Instant::now() >= deadline {
+        let retry_timeout = match &response {
+            Ok(Some(_)) => Duration::ZERO,
+            _ if was_closed => RESTART_TIMEOUT,
+            Err(LinkError::Io(error) | LinkError::Tls(error)) if error.kind() != std::io::ErrorKind::InvalidData => {
+                closed_port_timeout
+            }
+            _ => Duration::ZERO,
+        };
+        if started.elapsed() >= retry_timeout {
             break response;
         }
         tokio::time::sleep(RETRY_INTERVAL).await;

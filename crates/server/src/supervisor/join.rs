@@ -26,6 +26,8 @@ impl Supervisor {
             return Err(Refused::Itself(target.to_owned()));
         }
         let explain = |error| self.explain_join_error(error, target, own);
+        let running = self.phase().broker().cloned();
+        let was_running = running.is_some();
         let join_stopped = async {
             let mut state = self.lock_unless_starting().await?;
             let State::Stopped(stored) = &mut *state else { return Err(Refused::Running) };
@@ -34,6 +36,9 @@ impl Supervisor {
                 return Ok(Done::Before);
             }
             stored.check_disposable()?;
+            if !was_running {
+                broker::check_join(own, &address).await.map_err(explain)?;
+            }
             // As in RabbitMQ, the cluster's definitions replace the node's own.
             broker::join_cluster(&settings, &address).await.map_err(explain)?;
             if self.config.cluster.secret_file.is_none() {
@@ -41,7 +46,6 @@ impl Supervisor {
             }
             Ok(Done::Now)
         };
-        let running = self.phase().broker().cloned();
         let stored = match running {
             Some(broker) => Stored::by(&broker).await,
             None => return join_stopped.await,
