@@ -235,6 +235,11 @@ impl Admin {
         if let Some(container) = &info.container {
             extra.insert("container_id".to_owned(), container.as_ref().into());
         }
+        let state = match (description.closed, description.blocked) {
+            (true, _) => "closed",
+            (false, true) => "blocked",
+            (false, false) => "running",
+        };
         Connection {
             pid: self.connection_pid(handle.id.0),
             name: info.name(),
@@ -242,7 +247,7 @@ impl Admin {
             user: info.user.to_string(),
             vhost: info.vhost.to_string(),
             protocol: info.protocol().into(),
-            state: if description.blocked { "blocked" } else { "running" }.into(),
+            state: state.into(),
             host: info.local.map(|address| address.ip()),
             port: info.local.map(|address| address.port()),
             peer_host: self.shared.host_names.get(info.peer.ip()),

@@ -232,6 +232,7 @@ impl<P: Protocol> Connection<P> {
         for event in events.drain(..) {
             if let Event::Describe(receiver) = event {
                 let mut description = self.session.describe();
+                description.closed = !matches!(self.wire.phase, Phase::Handshake | Phase::Running);
                 self.protocol.describe(&self.session, &mut description);
                 // The receiver may have timed out.
                 let _ = receiver.send(description);

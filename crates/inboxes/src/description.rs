@@ -209,6 +209,8 @@ pub struct ConsumerDescription {
 pub struct Description {
     /// Publishers are blocked, and it is one.
     pub blocked: bool,
+    /// The connection is closed, but its socket is still open.
+    pub closed: bool,
     /// In the order of their numbers.
     pub channels: Vec<ChannelDescription>,
     /// In the order in which they were started.

@@ -357,6 +357,9 @@ fn connections_channels_and_consumers_are_listed_and_closed() {
     let consumers = node.ctl_ok(&["list_consumers", "queue_name", "consumer_tag", "ack_required", "-s"]);
     assert_eq!(consumers, "q\ttag\ttrue\n");
     node.ctl_ok(&["close_connection", fields[5], "go away"]);
+    eventually("the connection is listed as closed until its client responds", || {
+        node.ctl_ok(&["list_connections", "user", "state"]).contains("anna\tclosed\n")
+    });
     c.breaks_with(320, "CONNECTION_FORCED - go away", (0, 0));
     let output = node.ctl(&["close_all_connections", "all of you"]);
     assert!(String::from_utf8_lossy(&output.stdout).ends_with("Closed 1 connections\n"), "{output:?}");
