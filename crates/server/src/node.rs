@@ -310,6 +310,7 @@ fn facts(config: &Config, files: &[PathBuf]) -> NodeFacts {
         environment: json!({
             "channel_max": config.channel_max,
             "cluster_name": config.cluster_name,
+            "connection_max": config.limits.connections,
             "consumer_max_per_channel": config.consumers_per_channel,
             "consumer_timeout": config.consumer_timeout.map(|timeout| u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX)),
             "data_dir": config.data_dir.display().to_string(),

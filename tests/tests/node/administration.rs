@@ -266,6 +266,7 @@ fn the_configuration_bounds_all_together() {
     let limits = "connection_max = 2\nchannel_max_per_node = 3\nvhost_max = 1\ncluster_exchange_limit = 8\n\
                   cluster_queue_limit = 1\n";
     let node = Node::start_with(limits);
+    assert!(node.ctl_ok(&["environment"]).contains("{connection_max,2}"));
     let (mut c, mut second) = (Wire::open(&node), Wire::open(&node));
     let mut third = Wire::tuned(&node, &Default::default());
     third.send_on(0, connection_open("/"));

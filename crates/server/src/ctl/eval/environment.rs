@@ -15,12 +15,11 @@ use crate::node::App;
 const DEFAULT_CONSUMER_TIMEOUT_MS: i64 = 1_800_000;
 
 /// The keys of the `rabbit` application that are not part of the `environment` command's output.
-const FURTHER_KEYS: [&str; 13] = [
+const FURTHER_KEYS: [&str; 12] = [
     "auth_backends",
     "auth_mechanisms",
     "channel_tx_message_max",
     "collect_statistics_interval",
-    "connection_max",
     "default_consumer_prefetch",
     "disk_free_limit",
     "enabled_plugins_file",
