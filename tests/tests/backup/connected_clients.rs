@@ -62,6 +62,24 @@ fn replace_lowers_publishing_ids_but_raises_none() {
 }
 
 #[test]
+fn a_repeated_replace_raises_no_publishing_id() {
+    let node = Node::start_with(WITH_STREAMS);
+    StreamClient::open(&node).create("s");
+    writer(&node, "early").publish(1, &[(50, "old")]);
+    fill(&node, "s", 0..300, 20_000);
+    let path = back_up(&node);
+    node.ctl_ok(&["delete_queue", "s"]);
+    eventually("the publisher is gone", || node.ctl_ok(&["list_stream_publishers", "-s"]).trim().is_empty());
+    StreamClient::open(&node).create("s");
+    writer(&node, "early").publish(1, &[(1, "replaced")]);
+    interrupt_restore(&node, &path, &["--if-exists", "replace"]);
+    let notes = succeeds(restore(&node, &path, &["--if-exists", "replace"]));
+    writer(&node, "early").publish(1, &[(2, "new")]);
+    assert_eq!(stream_length(&node), 302);
+    assert!(notes.contains("1 publishing IDs"), "{notes}");
+}
+
+#[test]
 fn skip_leaves_an_empty_stream_with_a_stream_protocol_consumer_alone() {
     let (node, path) = recreated_stream();
     let mut reader = StreamClient::open(&node);

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use backup::protocol::RestorePlan;
+use queue::QueueId;
 use serde_json::Value;
 
 use crate::{Admin, Row};
@@ -30,7 +31,13 @@ impl Admin {
 
     /// The publishers that use a stream of this cluster with a lower publishing ID than in the backup. With the ID of the backup,
     /// the stream would confirm their next messages and drop them as duplicates.
-    pub(super) async fn publishers_behind_backup(&mut self, plan: &RestorePlan) -> PublisherNames {
+    ///
+    /// `is_replaced` tells whether an interrupted restore can have recreated a stream. Its earlier publishers are then unknown, so all count.
+    pub(super) async fn publishers_behind_backup(
+        &mut self,
+        plan: &RestorePlan,
+        is_replaced: impl Fn(QueueId) -> bool,
+    ) -> PublisherNames {
         let entries = plan.manifest.queues.iter().filter(|entry| !entry.publishers.is_empty());
         let streams = entries.filter_map(|entry| Some((entry, self.target_of(plan, entry)?)));
         let streams: Vec<_> = streams.filter(|(_, record)| record.id.is_stream()).collect();
@@ -44,7 +51,7 @@ impl Admin {
             for (reference, id) in &entry.publishers {
                 let is_connected = connected.contains(&[&entry.vhost, &entry.name, reference].map(String::as_str));
                 let current = tracking.as_ref().map_or(Some(0), |tracking| tracking["writers"][reference].as_u64());
-                if current.map_or(is_connected, |current| current < *id) {
+                if current.map_or(is_connected || is_replaced(record.id), |current| current < *id) {
                     behind.insert((entry.id, reference.clone()));
                 }
             }

@@ -118,7 +118,10 @@ impl Admin {
         let has_deferred_bindings = defer_broker_bindings(&mut definitions, &mut last, &streams);
         bindings.extend_from_slice(items(&last, "bindings"));
         // The deletion of a replaced stream ends its publishers, which then reconnect with their own IDs.
-        let mut behind = self.publishers_behind_backup(&plan).await;
+        let is_replace = plan.if_exists == IfExists::Replace;
+        let is_replaced =
+            |stream: QueueId| incomplete.get(&stream.0).map_or(is_replace && live.is_repeated, |it| it.is_replace);
+        let mut behind = self.publishers_behind_backup(&plan, is_replaced).await;
         // The restore can have waited for a backup or for a majority. The command sends nothing until it has the report.
         ensure!(!reader.is_readable()?, "the restore command has exited. Nothing has changed");
         if !plan.is_import {
@@ -164,7 +167,6 @@ impl Admin {
         }
         report.accepted = targets.keys().copied().collect();
         self.close_late_mqtt_clients(&plan, mqtt, &mut report).await;
-        let is_replace = plan.if_exists == IfExists::Replace;
         let progress_of = |next: &dyn Fn(&QueueEntry) -> Option<u64>| {
             let of_queue = |(entry, record): &(&QueueEntry, Arc<QueueRecord>)| {
                 // A repeated replacement must not purge a queue again, even if it has nothing to add.
@@ -195,7 +197,7 @@ impl Admin {
         let mut report = Report::default();
         let mut published = publisher.publish_blocks(&claim, blocks, received).await;
         if published.is_ok() {
-            behind.append(&mut self.publishers_behind_backup(&plan).await);
+            behind.append(&mut self.publishers_behind_backup(&plan, |_| false).await);
             published = publisher.publish_tracking(&claim, &entries, &behind, &mut report).await;
         }
         // Also after a failure: the next restore must see all that this one has added.
@@ -350,8 +352,8 @@ impl Publisher {
             restored.publishers.retain(|(reference, _)| !behind.contains(&(entry.id, reference.clone())));
             if let omitted @ 1.. = entry.publishers.len() - restored.publishers.len() {
                 report.notes.push(format!(
-"warning: {omitted} publishing IDs of {entry} are not restored, because their publishers already use lower ones"
-));
+                    "warning: {omitted} publishing IDs of {entry} are not restored, because their publishers can be using lower ones"
+                ));
             }
             self.publish(claim, target, batches::of_tracking(target, &restored)).await?;
         }
