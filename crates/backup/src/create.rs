@@ -181,16 +181,16 @@ fn cancel(mut socket: &UnixStream, error: &anyhow::Error) -> io::Result<()> {
     Ok(())
 }
 
-/// Writes a full backup of the node at the other end of `socket` to a file.
+/// Writes a full backup of the node at the other end of `socket` to a file. Returns the number of corrupt or unreadable messages that
+/// the backup lacks.
 ///
 /// # Errors
-/// The node fails, the file cannot be written, or a message is corrupt.
-pub fn export(path: &Path, socket: UnixStream) -> anyhow::Result<()> {
+/// The node fails, or the file cannot be written.
+pub fn export(path: &Path, socket: UnixStream) -> anyhow::Result<u64> {
     let node = NodeArgs::default();
     let args = BackupArgs { command: None, to: None, full: true, replace: true, max_rate: None, quiet: true, node };
     let (missing, _) = receive(&args, path, &socket).inspect_err(|error| _ = cancel(&socket, error))?;
-    ensure!(missing == 0, "{missing} messages are corrupt");
-    Ok(())
+    Ok(missing)
 }
 
 /// Stores a backup, and returns the number of corrupt messages that it lacks and whether a restore was unfinished.

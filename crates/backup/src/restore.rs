@@ -34,7 +34,7 @@ pub fn run(args: &RestoreArgs, connect: Connect, is_delayed: fn(&[u8]) -> bool) 
 }
 
 /// Merges a backup into the node at the other end of `socket`; see [`IfExists::Merge`]. `edit` can remove definitions. Returns what
-/// was left out because of conflicts.
+/// was left out because of conflicts, and the messages that the backup lacks.
 ///
 /// # Errors
 /// The backup is unreadable, or the node fails. Some messages may have been added.
@@ -51,7 +51,11 @@ pub fn merge(path: &Path, socket: UnixStream, edit: impl FnOnce(&mut Value)) -> 
     let sent = sent.and_then(|()| Ok(frames.end()?));
     let _ = socket.shutdown(Shutdown::Write);
     let finished: Report = answers.json(Kind::Control)?;
-    sent.map(|_| [prepared.problems, finished.problems].concat())
+    let mut left_out = [prepared.problems, finished.problems].concat();
+    if backup.manifest.missing_messages() > 0 {
+        left_out.extend(backup.manifest.describe_missing());
+    }
+    sent.map(|_| left_out)
 }
 
 /// Verifies a backup, and returns the plan for a part of it.

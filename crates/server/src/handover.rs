@@ -26,7 +26,7 @@ const FIRST_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Backs up a stopped node. The broker runs for that, without clients, shovels or peers.
 ///
 /// # Errors
-/// The broker cannot start, or the backup cannot be written.
+/// The broker cannot start, the backup cannot be written, or it lacks messages and the operator has not accepted that.
 pub(crate) async fn export(config: &Config) -> anyhow::Result<()> {
     let mut settings = node_settings::settings(config)?;
     if let Some(own) = &mut settings.cluster {
@@ -41,7 +41,13 @@ pub(crate) async fn export(config: &Config) -> anyhow::Result<()> {
     };
     let exported = exported.await;
     broker.node().close().await;
-    exported
+    let missing = exported?;
+    // A read error can be transient, so only the operator can give up these messages.
+    anyhow::ensure!(
+        missing == 0 || config.accept_damage,
+        "{missing} messages are corrupt or unreadable; to hand over the others, start the node once with --accept-damage"
+    );
+    Ok(())
 }
 
 /// Merges the pending backups into the broker's cluster.

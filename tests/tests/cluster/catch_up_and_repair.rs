@@ -85,7 +85,7 @@ pub(crate) fn files(dir: &Path, suffix: &str) -> Vec<PathBuf> {
     found
 }
 
-fn flip(path: &Path, offset: u64) {
+pub(crate) fn flip(path: &Path, offset: u64) {
     let (file, mut byte) = (File::options().read(true).write(true).open(path).expect("the file exists"), [0]);
     file.read_exact_at(&mut byte, offset).expect("the offset is in the file");
     file.write_all_at(&[byte[0] ^ 1], offset).expect("the file is writable");

@@ -12,7 +12,7 @@ use warrenmq_tests::methods::queue_declare;
 use warrenmq_tests::mqtt::{self, Connect, Publish, number_property};
 use warrenmq_tests::{Node, Setup, Starting, Wire, With, eventually};
 
-use crate::clocks;
+use crate::{catch_up_and_repair, clocks};
 
 fn fill(node: &Node, count: u64) {
     let mut c = Wire::open(node);
@@ -143,6 +143,31 @@ fn a_handover_keeps_its_backup_if_a_length_limit_drops_messages() {
     let _returned = [&a, &b].map(|node| Starting::begin(node.setup().clone())).map(Starting::end);
     eventually("the handover is complete", || c.log().contains("handed over the definitions and messages"));
     assert!(c.data_dir().join("before-reset-1/not-handed-over.wmqbackup").exists(), "{}", c.log());
+}
+
+#[test]
+fn a_handover_with_a_corrupt_message_needs_accept_damage() {
+    let (_directory, [mut a, mut b, mut c]) = joined_nodes(true);
+    [&mut a, &mut b, &mut c].into_iter().for_each(Node::kill);
+    fs::remove_dir_all(c.data_dir()).expect("the data directory exists");
+    let mut setup = c.setup().clone();
+    setup.config.get_or_insert_default().push_str("message_log.file_size = 1MiB\nmessage_log.budget = 2MiB\n");
+    let mut c = Node::start_as(setup.clone());
+    catch_up_and_repair::declare(&c);
+    catch_up_and_repair::fill(&c, 0..100);
+    catch_up_and_repair::await_compaction(&c);
+    c.kill();
+    let segments = catch_up_and_repair::files(&c.data_dir().join("streams"), ".segment");
+    catch_up_and_repair::flip(&segments[0], 5000);
+
+    let returning = [&a, &b].map(|node| Starting::begin(node.setup().clone()));
+    let [a, _b] = returning.map(|node| node.end().unwrap_or_else(|refusal| panic!("{}", refusal.reason())));
+    assert!(last_words(&setup).contains("start the node once with --accept-damage"));
+    setup.arguments.push("--accept-damage".into());
+    let c = Node::start_as(setup);
+    eventually("the handover is complete", || c.log().contains("of the provisional cluster, with exceptions"));
+    Wire::open(&a).has_ready("queue", 100);
+    Wire::open(&a).has_ready("stream", 99);
 }
 
 #[test]
