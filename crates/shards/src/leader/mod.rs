@@ -168,9 +168,14 @@ impl Leader {
             leader.settings.note(&settings);
             if cx.queues.queue(queue).is_none() {
                 cx.queues.restore(queue, Machine::new(queue, settings));
-                leader.proposals.entry.urgent_ops(&cx.env).create(queue);
             }
         }
+        // A leader creates a queue before the entry commits, so an unused one can remain from an earlier term of this node. The other
+        // replicas would then ignore its messages. They ignore a repeated creation.
+        let mut unused: Vec<QueueId> =
+            cx.queues.queues().filter(|(_, machine)| machine.next_sequence().0 == 0).map(|(queue, _)| queue).collect();
+        unused.sort_unstable();
+        unused.into_iter().for_each(|queue| leader.proposals.entry.urgent_ops(&cx.env).create(queue));
         if cx.queues.queues().any(|(_, machine)| machine.may_have_message_ttl()) {
             leader.settings.note_message_ttl();
         }

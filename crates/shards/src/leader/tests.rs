@@ -54,6 +54,12 @@ impl Fixture {
 
     /// Replaces the leader. Its uncommitted entries are lost.
     fn fail_over(&mut self) {
+        self.begin_term();
+        self.commit();
+    }
+
+    /// Like [`Self::fail_over`], but the new leader's first entries stay uncommitted.
+    fn begin_term(&mut self) {
         let election = Election {
             term: self.session + 1,
             records: [(QUEUE, self.settings.clone())].into_iter().collect(),
@@ -70,7 +76,6 @@ impl Fixture {
         self.uncommitted.clear();
         self.reconnect();
         self.turn();
-        self.commit();
     }
 
     fn receive(&mut self, request: Request) {
@@ -372,4 +377,18 @@ fn a_dead_nodes_consumer_ends_after_the_timeout_or_when_its_node_no_longer_repor
         it.turn();
         assert!(it.queues.holdings().is_empty() && it.leader.disconnected.due_at_ms().is_none());
     }
+}
+
+#[test]
+fn rule_16_a_reelected_leader_logs_a_creation_that_was_not_committed() {
+    let mut it = Fixture::new(None);
+    let queue = QueueId(QUEUE.0 + (1 << 20));
+    let is_proposed = |it: &Fixture| {
+        let mut ops = it.uncommitted.iter().flat_map(|(_, payload)| entry::decode(payload).unwrap().ops);
+        ops.any(|op| matches!(op, LogOp::Create { queue: created } if created == queue))
+    };
+    it.send(1, [Op::Create { queue, settings: follower_settings() }]);
+    assert!(is_proposed(&it));
+    it.begin_term();
+    assert!(is_proposed(&it));
 }
