@@ -8,7 +8,7 @@ use crate::{Journal, Machine, Settings, Tally};
 /// How long a new leader waits for the other nodes, in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FailoverTimeouts {
-    /// An auto-delete queue is deleted if none of its consumers is reported within this time.
+    /// An auto-delete queue is deleted if none of its consumers is reported within this time. A queue with consumers expires no earlier.
     pub consumers_return_ms: u64,
     /// Dead-lettering is paused for this time, in which the leader learns which messages of its predecessor have arrived. That takes
     /// milliseconds, or one election if the leader of the target queue has failed too.
@@ -67,9 +67,14 @@ impl Machine {
         if self.locations.marks().timed {
             self.need_upkeep();
         }
-        let has_expiry = self.settings.rule(|limits| limits.expires_ms).is_some();
+        let expires_ms = self.settings.rule(|limits| limits.expires_ms);
+        let grace_ms = expires_ms.map_or(0, |expires_ms| timeouts.consumers_return_ms.saturating_sub(expires_ms));
         match &mut self.upkeep {
-            Some(upkeep) if has_expiry && (1..Journal::IN_USE).contains(&upkeep.used_until_ms) => {
+            // A short expiry must not elapse before the consumers are reported. The record stays, because the leader can change again.
+            Some(upkeep) if grace_ms > 0 && !after_start && upkeep.used_until_ms == Journal::IN_USE => {
+                upkeep.used_at = latest.saturating_add(grace_ms);
+            }
+            Some(upkeep) if expires_ms.is_some() && (1..Journal::IN_USE).contains(&upkeep.used_until_ms) => {
                 upkeep.used_at = upkeep.used_until_ms.min(latest).max(up_since);
             }
             _ => self.used(latest),

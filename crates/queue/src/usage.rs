@@ -115,6 +115,24 @@ mod tests {
     }
 
     #[test]
+    fn a_short_expiry_waits_for_the_consumers_of_an_earlier_leader() {
+        for auto_delete in [false, true] {
+            let limits = QueueLimits { expires_ms: Some(1000), ..QueueLimits::default() };
+            let settings = Settings { durable: true, auto_delete, limits: Some(limits.into()), ..Settings::default() };
+            let mut machine = Machine::new(QueueId(1), settings.clone());
+            machine.note_use(Journal::IN_USE);
+            for now in [10_000, 10_500] {
+                machine.reset(settings.clone());
+                machine.begin((now, now), 0, false, FailoverTimeouts::DEFAULT);
+                assert_eq!(machine.abandoned_at(), Some(now + FailoverTimeouts::DEFAULT.consumers_return_ms));
+            }
+            // The expiry applies as usual after a consumer was reported and has ended.
+            machine.used(11_000);
+            assert_eq!(machine.abandoned_at(), Some(12_000));
+        }
+    }
+
+    #[test]
     fn a_new_leader_does_not_count_an_expiry_from_a_cleared_policy() {
         let plain = Settings { durable: true, ..Settings::default() };
         let limits = QueueLimits { expires_ms: Some(1000), ..QueueLimits::default() };
