@@ -59,6 +59,8 @@ pub struct Shard {
     /// See [`Shard::set_rejects_nothing`].
     rejects_nothing: bool,
     failover_timeouts: FailoverTimeouts,
+    /// See [`Shard::expect_late_consumers`].
+    late_consumers_until_ms: u64,
     aliases: Aliases,
     /// The idempotent publishes that [`Shard::apply`] has accepted.
     publishes: crate::PublishIds,
@@ -532,8 +534,17 @@ impl Shard {
         }
     }
 
-    /// Deletes a queue whose last consumer has ended. A durable one waits for its letters, and is then abandoned.
+    /// A connected node has not reported its consumers to the new leader. An auto-delete queue whose last known consumer ends within the
+    /// failover timeout is therefore not deleted at once.
+    pub fn expect_late_consumers(&mut self) {
+        self.late_consumers_until_ms = self.work.now.saturating_add(self.failover_timeouts.consumers_return_ms);
+    }
+
+    /// Deletes a queue whose last consumer has ended. A durable one waits for late consumers and for its letters, and is then abandoned.
     fn auto_delete(&mut self, queue: QueueId, effects: &mut Vec<Effect>) {
+        if self.work.now < self.late_consumers_until_ms {
+            return self.mark(queue);
+        }
         match self.queue_mut(queue).filter(|machine| machine.settings().durable && machine.may_have_letters()) {
             Some(machine) => {
                 machine.need_upkeep().consumers_return_ms = Some(0);

@@ -234,8 +234,9 @@ impl Leader {
 
     /// Serves the waiting batches, delivers, and closes the entry if it is due. [`Self::propose`] must follow.
     pub(crate) fn end_turn(&mut self, now_ms: u64, cx: &mut Context<'_, impl Environment>) {
-        if self.awaited_until_ms <= now_ms {
+        if self.awaited_until_ms <= now_ms && !self.awaited.is_empty() {
             self.awaited.clear();
+            cx.queues.expect_late_consumers();
         }
         if self.disconnected.due_at_ms().is_some() {
             self.disconnected.expire(now_ms, &mut self.settings, cx);

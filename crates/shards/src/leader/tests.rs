@@ -392,3 +392,21 @@ fn rule_16_a_reelected_leader_logs_a_creation_that_was_not_committed() {
     it.begin_term();
     assert!(is_proposed(&it));
 }
+
+#[test]
+fn an_auto_delete_queue_outlives_its_last_known_consumer_if_a_node_has_not_reported() {
+    for is_late in [false, true] {
+        let mut it = Fixture::new(None);
+        it.settings.auto_delete = true;
+        it.fail_over();
+        it.leader.awaited.extend(is_late.then(|| member(3)));
+        it.now_ms = it.leader.awaited_until_ms;
+        it.turn();
+        let detach = Op::Detach { queue: QUEUE, consumer: CONSUMER, requeue: true, is_bulk_close: false, token: None };
+        it.send(1, [consume(), detach]);
+        assert_eq!(it.queues.queue(QUEUE).is_some(), is_late);
+        it.queues.set_now(60_000);
+        it.turn();
+        assert!(it.queues.queue(QUEUE).is_none());
+    }
+}
