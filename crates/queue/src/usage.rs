@@ -68,6 +68,10 @@ impl Machine {
 
     /// Records a redeclaration, which is a use for some queue types.
     pub(crate) fn declared(&mut self, now: u64) {
+        if self.settings.auto_delete && self.consumers.len() == 0 && self.used_until_ms() == Journal::IN_USE {
+            // The deletion is only postponed. The client expects a new queue, which waits for its first consumer.
+            self.log_use(now);
+        }
         if self.settings.limits.as_deref().is_some_and(|limits| !limits.expires_though_declared) {
             self.used(now);
         }

@@ -87,7 +87,10 @@ pub(crate) fn declare(cx: &mut Context, channel: u16, declaration: Box<QueueDecl
         connection: (spec.mode == DeclareMode::Inspect).then(owner).flatten().unwrap_or(cx.handle.id),
     };
     if let Some(record) = find_existing(cx, &request)? {
-        let declared = |token| Op::Declared { queue: record.id, token };
+        // A passive declaration renews an expiry, but must not cancel a postponed auto-delete.
+        let only_counts = request.passive && record.auto_delete && record.settings.limits.expires_ms.is_none();
+        let queue = record.id;
+        let declared = |token| if only_counts { Op::Count { queue, token } } else { Op::Declared { queue, token } };
         cx.ask_shard(channel, Pending::CountDeclared(declaration), cx.node.shards().slot(&record), declared);
     } else {
         let op = creation(cx, &request)?;

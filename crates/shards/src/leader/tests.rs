@@ -410,3 +410,21 @@ fn an_auto_delete_queue_outlives_its_last_known_consumer_if_a_node_has_not_repor
         assert!(it.queues.queue(QUEUE).is_none());
     }
 }
+
+#[test]
+fn a_declaration_cancels_a_postponed_auto_delete() {
+    for is_declared in [false, true] {
+        let mut it = Fixture::new(None);
+        it.settings.auto_delete = true;
+        it.fail_over();
+        it.send(1, [consume()]);
+        it.commit();
+        // The next leader learns of no consumer.
+        it.fail_over();
+        let (queue, token) = (QUEUE, TOKEN);
+        it.send(2, [if is_declared { Op::Declared { queue, token } } else { Op::Count { queue, token } }]);
+        it.queues.set_now(60_000);
+        it.turn();
+        assert_eq!(it.queues.queue(QUEUE).is_some(), is_declared);
+    }
+}
