@@ -535,7 +535,7 @@ impl Shard {
     }
 
     /// A connected node has not reported its consumers to the new leader. An auto-delete queue whose last known consumer ends within the
-    /// failover timeout is therefore not deleted at once.
+    /// failover timeout is therefore not deleted at once. A deletion with `if_unused` waits for a consumer or for that timeout.
     pub fn expect_late_consumers(&mut self) {
         self.late_consumers_until_ms = self.work.now.saturating_add(self.failover_timeouts.consumers_return_ms);
     }

@@ -193,10 +193,17 @@ impl Shard {
             Op::Get { queue, holder, .. } => {
                 !admission.may_get(holder.connection) || self.get_must_wait(queue, admission, effects)
             }
+            Op::Delete { queue, if_unused: true, .. } if self.may_have_only_late_consumers(queue) => true,
             Op::Delete { queue, token: Some(_), .. } => self.deletion_must_wait(queue, admission, effects),
             Op::Count { queue, .. } => self.count_must_wait(queue, admission, effects),
             _ => false,
         }
+    }
+
+    /// Whether the queue has no known consumer, while a node that has not reported may have one.
+    fn may_have_only_late_consumers(&self, queue: QueueId) -> bool {
+        self.work.now < self.late_consumers_until_ms
+            && self.queue(queue).is_some_and(|machine| machine.counts().consumers == 0)
     }
 
     /// If a queue can hold ready messages back, its count does not show whether a delivery is about to follow. The count therefore

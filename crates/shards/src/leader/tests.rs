@@ -428,3 +428,26 @@ fn a_declaration_cancels_a_postponed_auto_delete() {
         assert_eq!(it.queues.queue(QUEUE).is_some(), is_declared);
     }
 }
+
+#[test]
+fn a_deletion_if_unused_waits_for_a_node_that_has_not_reported() {
+    for has_consumer in [false, true] {
+        let mut it = Fixture::new(None);
+        it.leader.awaited.insert(member(3));
+        it.now_ms = it.leader.awaited_until_ms;
+        it.turn();
+        let delete = Op::Delete { queue: QUEUE, if_unused: true, if_empty: false, token: Some(TOKEN) };
+        assert_events!(it.send(1, [delete]), []);
+        assert!(it.queues.queue(QUEUE).is_some());
+        if has_consumer {
+            let spec = Some(queue::ConsumerSpec::default());
+            let consumer = queue::ConsumerId { connection: CONNECTION + 1, local: 1 };
+            it.queues.adopt(&queue::Holding { queue: QUEUE, consumer, spec, arrival: 0, held: Default::default() });
+            assert_events!(it.turn(), [Event::Reply { reply: Reply::InUse, .. }, Event::BatchDone { .. }]);
+        } else {
+            it.queues.set_now(it.queues.next_timer().expect("the wait has a timeout"));
+            it.turn();
+        }
+        assert_eq!(it.queues.queue(QUEUE).is_some(), has_consumer);
+    }
+}
