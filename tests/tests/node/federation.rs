@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 use warrenmq_tests::http::{Http, WITH_API};
-use warrenmq_tests::methods::{cancel, consume, exchange_declare, qos, queue_bind, queue_declare, queue_unbind};
+use warrenmq_tests::methods::{
+    cancel, consume, exchange_bind, exchange_declare, qos, queue_bind, queue_declare, queue_unbind,
+};
 use warrenmq_tests::{Node, Wire, With, eventually};
 
 /// A node with a policy that takes all that begins with `fed` from another one.
@@ -63,6 +65,26 @@ fn an_exchange_gets_what_is_published_upstream_for_what_is_bound_here() {
     });
     down.ctl_ok(&["clear_policy", "fed"]);
     eventually("nothing is left there", || !up.ctl_ok(&["list_queues", "name", "-s"]).contains("federation"));
+}
+
+/// An interrupted connection attempt, or a restore on the upstream, leaves both exchanges of a link.
+#[test]
+fn a_link_keeps_the_bindings_of_its_second_exchange_while_it_connects() {
+    let (up, queue) = (Node::start(), "federation: fed.x -> down");
+    let mut there = Wire::open(&up);
+    there.call(exchange_declare("fed.x", "direct").with(|m| m.durable = true));
+    there.call(queue_declare(queue).with(|m| m.durable = true));
+    for suffix in ["A", "B"] {
+        let name = format!("{queue} {suffix}");
+        there.call(exchange_declare(&name, "fanout").with(|m| m.durable = true));
+        there.call(queue_bind(queue, &name, ""));
+        there.call(exchange_bind(&name, "fed.x", &format!("key-{suffix}")));
+    }
+    let down = downstream(&up);
+    Wire::open(&down).call(exchange_declare("fed.x", "direct").with(|m| m.durable = true));
+    eventually("the link runs", || status(&down) == "running");
+    let bindings = up.ctl_ok(&["list_bindings"]);
+    assert!(bindings.contains("key-B") && !bindings.contains("key-A"), "{bindings}");
 }
 
 #[test]

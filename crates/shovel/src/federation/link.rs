@@ -216,19 +216,24 @@ async fn prepare_exchange(
         purpose.clone(),
     ];
     declare(source, &queue, &table(arguments), false).await?;
-    // Of two names the one that is not in use: what was bound before stays until all is bound anew.
-    let [before, own] = if has_exchange(source, &first).await? { [first, second] } else { [second, first] };
-    delete_exchange(source, &own).await?;
-    let declare = exchange::Declare {
-        kind: "fanout".into(),
-        passive: false,
-        durable: true,
-        auto_delete: true,
-        internal: true,
-        arguments: table([purpose]),
-        ..exchange_declare(&own)
-    };
-    call(source, exchange::AMQPMethod::Declare(declare)).await?;
+    // The link alternates between two exchanges, so the previous one routes until the new one has all bindings.
+    let has_first = has_exchange(source, &first).await?;
+    let [before, own] = if has_first { [first, second] } else { [second, first] };
+    // Both exist after an interrupted attempt or a restore on the upstream, and either can have the only current bindings.
+    // The link therefore keeps this one. Its obsolete bindings end with the next connection.
+    let has_both = has_first && has_exchange(source, &own).await?;
+    if !has_both {
+        let declare = exchange::Declare {
+            kind: "fanout".into(),
+            passive: false,
+            durable: true,
+            auto_delete: true,
+            internal: true,
+            arguments: table([purpose]),
+            ..exchange_declare(&own)
+        };
+        call(source, exchange::AMQPMethod::Declare(declare)).await?;
+    }
     let bind = queue::Bind {
         queue: short_string(&queue)?,
         exchange: own.to_short(),
