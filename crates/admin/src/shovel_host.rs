@@ -277,6 +277,10 @@ impl Host for ShovelHost {
         })
     }
 
+    fn is_restoring_definitions(&self) -> bool {
+        self.0.upgrade().is_some_and(|shared| shared.node.is_restoring_definitions())
+    }
+
     fn min_lifetime(&self) -> Duration {
         self.0.upgrade().map_or(Duration::ZERO, |shared| shared.node.settings().min_shovel_lifetime)
     }

@@ -106,6 +106,9 @@ impl Shovels {
     /// Answers `false` when the node stops.
     fn adjust(&self) -> bool {
         let assigned = self.host.assigned();
+        // A link would drop its upstream's backlog into an exchange without bindings. This check must follow the list, so that it
+        // notices each restore that has declared a listed exchange.
+        let defers_links = self.host.is_restoring_definitions();
         let mut all = self.all.lock();
         let Some(All { running, ending }) = all.as_mut() else { return false };
         let mut wanted: BTreeMap<Key, Assigned> = assigned.into_iter().map(|one| (Key::of(&one), one)).collect();
@@ -116,7 +119,8 @@ impl Shovels {
             ending.insert(key, one.task);
         }
         ending.retain(|_, task| !task.is_finished());
-        wanted.retain(|key, one| one.is_here && !running.contains_key(key));
+        let is_deferred = |job: &Job| defers_links && matches!(job, Job::Link(_));
+        wanted.retain(|key, one| one.is_here && !running.contains_key(key) && !is_deferred(&one.job));
         for (key, one) in wanted {
             let before = ending.remove(&key);
             running.insert(key.clone(), self.start(key, one, before));

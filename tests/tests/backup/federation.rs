@@ -4,6 +4,7 @@ use amq_protocol::types::FieldTable;
 use warrenmq_tests::methods::{exchange_declare, queue_bind};
 use warrenmq_tests::{Node, Wire, With as _, eventually};
 
+use crate::failures::interrupt_after_definitions;
 use crate::replacement::begin_replacement_after;
 use crate::safeguards::{back_up, start};
 use crate::{restore, succeeds};
@@ -62,4 +63,23 @@ fn the_upstream_queue_of_an_auto_delete_exchange_stays_during_a_replacement() {
     });
     succeeds(child.wait_with_output().expect("it exits"));
     assert!(upstream_queue().ends_with("\ttrue\t1"), "the link has declared a new queue");
+}
+
+#[test]
+fn no_link_of_an_existing_upstream_starts_while_definitions_are_restored() {
+    let (source, target) = (Node::start(), Node::start());
+    Wire::open(&source).call(exchange_declare("feed", "fanout").with(|m| m.durable = true));
+    source.ctl_ok(&["set_policy", "federated", "^feed$", r#"{"federation-upstream": "u"}"#]);
+    target.ctl_ok(&["set_parameter", "federation-upstream", "u", r#"{"uri": "amqp://", "exchange": "amq.topic"}"#]);
+    let has_link = || target.ctl_ok(&["federation_status"]).contains("feed");
+    // A restore without messages stays in the phase of the definitions until it ends.
+    interrupt_after_definitions(&target, &back_up(&source), || {
+        // The pass that lists this shovel would also start the link.
+        let shovel =
+            r#"{"src-uri": "amqp://", "src-queue": "a", "dest-uri": "amqp://", "dest-queue": "b", "stopped": true}"#;
+        target.ctl_ok(&["set_parameter", "shovel", "marker", shovel]);
+        eventually("the shovel is listed", || target.ctl_ok(&["shovel_status"]).contains("marker"));
+        assert!(!has_link());
+    });
+    eventually("the link starts", has_link);
 }
