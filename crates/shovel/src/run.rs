@@ -15,13 +15,15 @@ use crate::error::Error;
 use crate::host::Host;
 use crate::message::Rewriting;
 use crate::status::{State, Status};
-use crate::transfer::{Outcome, Plan, Transfer};
+use crate::transfer::{Outcome, Plan, Transfer, stopped};
 
 /// Of a shovel's consumer.
 const CONSUMER_TAG: &str = "shovel";
 /// The reply code for what is not there.
 pub(crate) const NOT_FOUND: u16 = 404;
 const ACCESS_REFUSED: u16 = 403;
+/// How often a waiting shovel checks whether a restore has created its bindings.
+const RESTORE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A shovel as it is told apart from others.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -74,6 +76,15 @@ pub(crate) async fn run(
     }
     if let (true, None, None, Some(exchange)) = (messages > 0, &to.address, &to.queue, &to.exchange) {
         require_exchange(&mut destination, exchange, shovel.ack_mode).await?;
+        // A restore declares an exchange before its bindings, and the exchange would drop the backlog in between.
+        if host.is_restoring_definitions() {
+            tracing::info!(shovel = key.name, vhost = key.vhost, "shovel waits for the definitions of a restore");
+        }
+        while host.is_restoring_definitions() {
+            if tokio::time::timeout(RESTORE_POLL_INTERVAL, stopped(stop)).await.is_ok() {
+                return Ok(Outcome::Stopped);
+            }
+        }
     }
     // What comes behind the last message has to go back to the queue, which takes acknowledgements. So does the credit of a link.
     let needs_acks = limit.is_some() || from.address.is_some();

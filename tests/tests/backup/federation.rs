@@ -1,4 +1,4 @@
-//! A restore must not delete the upstream queue of a federated exchange, or change the cluster name in that queue's name unnoticed.
+//! A restore must not lose the backlog of a federation link or a shovel, or change the cluster name in an upstream queue's name unnoticed.
 
 use amq_protocol::types::FieldTable;
 use warrenmq_tests::methods::{exchange_declare, queue_bind};
@@ -82,4 +82,17 @@ fn no_link_of_an_existing_upstream_starts_while_definitions_are_restored() {
         assert!(!has_link());
     });
     eventually("the link starts", has_link);
+}
+
+#[test]
+fn a_shovel_keeps_its_backlog_while_definitions_are_restored() {
+    let (source, target) = (Node::start(), start(FieldTable::default()));
+    interrupt_after_definitions(&target, &back_up(&source), || {
+        let shovel =
+            r#"{"src-uri": "amqp://", "src-queue": "q", "dest-uri": "amqp://", "dest-exchange": "amq.fanout"}"#;
+        target.ctl_ok(&["set_parameter", "shovel", "forward", shovel]);
+        eventually("the shovel waits", || target.log().contains("shovel waits for the definitions of a restore"));
+        assert_eq!(Wire::open(&target).ready("q"), 3);
+    });
+    eventually("the shovel continues", || Wire::open(&target).ready("q") == 0);
 }
