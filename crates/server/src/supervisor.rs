@@ -12,6 +12,7 @@ mod repair;
 mod stored;
 
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -82,6 +83,8 @@ pub(crate) struct Supervisor {
     phase: watch::Sender<Phase>,
     /// The first broker's plain and TLS addresses. Later brokers reuse them, including ephemeral ports.
     listeners: OnceLock<[Vec<ListenAddress>; 2]>,
+    /// A broker of this process has run as a cluster member. `accept_damage` then no longer applies, because a member refuses it.
+    was_member: AtomicBool,
     /// Locked while a command runs.
     state: Mutex<State>,
     /// Locked during `join_cluster`, which can stop and start the broker. Locked before `state`.
@@ -135,6 +138,7 @@ pub(crate) async fn run(
         shutdown: shutdown.clone(),
         phase,
         listeners,
+        was_member: AtomicBool::new(false),
         state,
         joining: Mutex::default(),
         cli_listener: Mutex::default(),
@@ -347,6 +351,7 @@ impl Supervisor {
         if broker::has_grown(&config.data_dir) {
             config.cluster.use_own_secret();
         }
+        config.accept_damage &= !self.was_member.load(Ordering::Relaxed);
         config
     }
 
@@ -472,6 +477,7 @@ impl Supervisor {
             stored.durable_queues = stored.durable_queues.max(last.durable_queues);
             stored.has_messages |= last.has_messages;
         }
+        self.was_member.fetch_or(stored.is_complete && !stored.others.is_empty(), Ordering::Relaxed);
         *state = State::Stopped(stored);
         ended.context("the broker panicked")??;
         Ok(Done::Now)

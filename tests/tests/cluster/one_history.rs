@@ -168,6 +168,10 @@ fn a_handover_with_a_corrupt_message_needs_accept_damage() {
     eventually("the handover is complete", || c.log().contains("of the provisional cluster, with exceptions"));
     Wire::open(&a).has_ready("queue", 100);
     Wire::open(&a).has_ready("stream", 99);
+
+    // The option does not apply to the next start of the broker, which is now a cluster member.
+    ["stop_app", "start_app"].into_iter().for_each(|command| _ = c.ctl_ok(&[command]));
+    Wire::open(&c).has_ready("queue", 100);
 }
 
 #[test]
