@@ -53,6 +53,12 @@ impl Sample {
         Self { system: bounds(system_ms), confirmed: confirmed_ms.map(bounds), is_outlier, sent_ms, received_ms }
     }
 
+    /// The peer's clock, if it is one of so many voters. A sole voter counts with its confirmed time. The cluster may have more voters
+    /// than this node knows of, and they may have outvoted that system clock.
+    fn voter_clock(&self, voters: usize) -> Option<Bounds> {
+        if voters == 1 { self.confirmed } else { Some(self.system) }
+    }
+
     /// The longest time that can have passed since the peer read its clock.
     fn age_ms(&self, monotonic_ms: u64) -> u64 {
         monotonic_ms.saturating_sub(self.sent_ms)
@@ -161,7 +167,7 @@ impl ClusterTime {
         let own = system_ms.saturating_sub(monotonic_ms);
         let clock_of = |voter: &MemberId| match *voter == self.peers.me() {
             true => Some(Bounds::exact(own)),
-            false => state.samples.get(voter).map(|sample| sample.system),
+            false => state.samples.get(voter).and_then(|sample| sample.voter_clock(configuration.voters.len())),
         };
         let of_members = state.samples.iter().filter(|(member, _)| configuration.contains(**member));
         let of_voters = configuration.voters.iter().filter_map(|voter| state.samples.get(voter));
@@ -228,6 +234,17 @@ mod tests {
             Samples { own: TRUE, voters: 3, clocks, age_ms: sample.age_ms(received_ms), ..Samples::default() };
         agreement.update(received_ms, &samples);
         agreement.time().expect("a majority has agreed").earliest
+    }
+
+    #[test]
+    fn a_node_that_knows_one_voter_adopts_its_cluster_time_instead_of_its_system_clock() {
+        for confirmed_ms in [Some(TRUE), None] {
+            let sample = Sample::new(ClockReport { sent_ms: 0, system_ms: AHEAD, confirmed_ms, is_outlier: true }, 0);
+            let (clocks, confirmed) = (Vec::from_iter(sample.voter_clock(1)), Vec::from_iter(sample.confirmed));
+            let mut agreement = TimeAgreement::default();
+            agreement.update(0, &Samples { own: TRUE, voters: 1, clocks, confirmed, ..Samples::default() });
+            assert_eq!(agreement.time(), confirmed_ms.map(Bounds::exact));
+        }
     }
 
     #[test]
