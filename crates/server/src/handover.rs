@@ -43,10 +43,13 @@ pub(crate) async fn export(config: &Config) -> anyhow::Result<()> {
     broker.node().close().await;
     let missing = exported?;
     // A read error can be transient, so only the operator can give up these messages.
-    anyhow::ensure!(
-        missing == 0 || config.accept_damage,
-        "{missing} messages are corrupt or unreadable; to hand over the others, start the node once with --accept-damage"
-    );
+    if missing > 0 && !config.accept_damage {
+        // A later `force_reset` would move the backup to a retired directory, and the node would merge its outdated messages.
+        std::fs::remove_file(config.data_dir.join(HANDOVER)).context("cannot delete the incomplete backup")?;
+        anyhow::bail!(
+            "{missing} messages are corrupt or unreadable; to hand over the others, start the node once with --accept-damage"
+        );
+    }
     Ok(())
 }
 

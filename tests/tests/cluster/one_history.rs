@@ -163,6 +163,7 @@ fn a_handover_with_a_corrupt_message_needs_accept_damage() {
     let returning = [&a, &b].map(|node| Starting::begin(node.setup().clone()));
     let [a, _b] = returning.map(|node| node.end().unwrap_or_else(|refusal| panic!("{}", refusal.reason())));
     assert!(last_words(&setup).contains("start the node once with --accept-damage"));
+    assert!(!c.data_dir().join("handover.wmqbackup").exists());
     setup.arguments.push("--accept-damage".into());
     let c = Node::start_as(setup);
     eventually("the handover is complete", || c.log().contains("of the provisional cluster, with exceptions"));
