@@ -36,7 +36,7 @@ pub use forwarding::{Request, ShardAddress, ShardSlot};
 pub use handle::{ConnectionHandle, Event, ReadAhead, ReadPosition, ServeNow};
 pub use limiter::{Limit, Limiter, Share};
 pub use link_credit::LinkCredit;
-pub use metadata_input::{ExchangeStateSync, Freshness, MetadataInput, Progress, ReplyTo};
+pub use metadata_input::{ExchangeStateSync, Freshness, MAX_GROUP_CHANGES, MetadataInput, Progress, ReplyTo};
 pub use open_connections::{Counts, OpenConnections};
 pub use payload::Payload;
 pub use protocol_counters::{Consumed, ProtocolCounters, ProtocolTotals};

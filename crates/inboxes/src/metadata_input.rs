@@ -9,6 +9,10 @@ use storage::{Index, StorageError};
 
 use crate::handle::{ConnectionHandle, Event};
 
+/// The most changes in a [`MetadataInput::ChangeGroup`]. A queue ID contains the position of its declaration in the log entry, and the
+/// other half of the positions is left for the changes that share the entry.
+pub const MAX_GROUP_CHANGES: usize = 1 << (metadata::PLACE_BITS - 1);
+
 /// The recipient of a response.
 #[derive(Clone, Debug)]
 pub struct ReplyTo {
@@ -31,6 +35,9 @@ impl ReplyTo {
 pub enum MetadataInput {
     /// Proposes a change, and responds when it is applied.
     Change { change: Change, reply_to: Option<ReplyTo> },
+    /// Proposes at most [`MAX_GROUP_CHANGES`] changes in one log entry, and responds to each. Declarations and bindings of one virtual
+    /// host then become visible together.
+    ChangeGroup(Vec<(Change, ReplyTo)>),
     /// Responds when this node's earlier changes have taken effect.
     Barrier(ReplyTo),
     /// Responds when all nodes that serve clients have applied what this node has applied.

@@ -11,6 +11,7 @@
 mod answers;
 mod compaction;
 mod damage;
+mod declarations;
 mod discarded;
 mod early;
 mod full_log;
@@ -38,10 +39,10 @@ use bytes::Bytes;
 use cluster::{Event as GroupEvent, LeaseTerm, MemberId, ProposeError, SnapshotId};
 use durable::METADATA;
 use inboxes::{Connections, ExchangeStateSync, MetadataInput, Payload, Progress, ReplyTo};
-use metadata::events::{Cause, NODE_USER};
+use metadata::events::Cause;
 use metadata::{
-    AdminOp, Applied, CLUSTER_NAME, Change, ClusterOp, NodeRecord, Op, OwnerNode, PLACE_BITS, admin, apply_in_cluster,
-    local_queue,
+    AdminOp, Applied, CLUSTER_NAME, Change, ClusterOp, NodeRecord, Op, OwnerNode, PLACE_BITS, Vhost, admin,
+    apply_in_cluster, local_queue,
 };
 use queue::{Op as QueueOp, QueueId};
 use replication::{ClusterTime, GroupHandle, NodeMessage, Peers};
@@ -53,6 +54,7 @@ use topology::QueueRecord;
 
 use self::answers::Answers;
 use self::compaction::Compaction;
+use self::declarations::Logged;
 use self::items::{FORMAT, Items, decodable, of_nobody, payload, placeholder};
 use self::leases::{Holders, Lease};
 use self::pending::{Kept, Validity, withdrawn};
@@ -99,7 +101,7 @@ pub(crate) struct ReplicatedMetadata {
     kept: VecDeque<Kept>,
     allowance: Arc<ChangeAllowance>,
     /// The declarations that wait until no log is full. A channel has at most one.
-    blocked: Vec<(Change, ReplyTo)>,
+    blocked: Vec<Vec<(Change, ReplyTo)>>,
     leader: Option<MemberId>,
     leads: bool,
     leads_since: Instant,
@@ -108,7 +110,7 @@ pub(crate) struct ReplicatedMetadata {
     mqtt_takeovers: mqtt::Takeovers,
     /// What others said to this node as their leader before it began to lead.
     early: Vec<MetadataInput>,
-    /// To be sent to the leader at the end of the turn, or, on the leader, to be proposed.
+    /// To be sent to the leader at the end of the turn, or, on the leader, to be proposed. The items of one element share an entry.
     gathered: Vec<Bytes>,
     /// Made and not proposed.
     entries: VecDeque<Payload>,
@@ -217,7 +219,8 @@ impl ReplicatedMetadata {
 
     fn take(&mut self, input: MetadataInput) {
         match input {
-            MetadataInput::Change { change, reply_to: Some(reply_to) } => self.request(change, reply_to),
+            MetadataInput::Change { change, reply_to: Some(reply_to) } => self.request(vec![(change, reply_to)]),
+            MetadataInput::ChangeGroup(group) => self.request(group),
             MetadataInput::Change { change, reply_to: None } => self.keep(&change, None),
             // A request that waits for earlier changes waits for one of its own, behind them.
             MetadataInput::Barrier(reply_to) => self.keep(&of_nobody(ClusterOp::Nothing), Some(reply_to)),
@@ -230,7 +233,8 @@ impl ReplicatedMetadata {
                     self.early.push(input);
                 }
             }
-            MetadataInput::Forwarded(items) if self.leads => self.gathered.extend(decodable(&items)),
+            // A message can contain a group of changes, so it is not split.
+            MetadataInput::Forwarded(items) if self.leads => self.gathered.push(decodable(&items).concat().into()),
             MetadataInput::Forwarded(_) => {}
             MetadataInput::IncarnationEnded => self.look_at = Instant::now(),
             MetadataInput::Link(member) => {
@@ -300,37 +304,31 @@ impl ReplicatedMetadata {
     }
 
     /// Takes declares out for which there is no room.
-    fn limit_queues(&mut self, gathered: &[Bytes]) -> Vec<Bytes> {
+    fn limit_queues(&mut self, bytes: &Bytes) -> Vec<Bytes> {
         let mut admitted = Vec::new();
-        for bytes in gathered {
-            let mut items = Items(bytes);
-            let mut rest = bytes.len();
-            while let Some(item_read) = items.next() {
-                let start = bytes.len() - std::mem::replace(&mut rest, items.0.len());
-                let Ok((run, number, change)) = item_read else {
-                    // Who applies it says what is wrong.
-                    admitted.push(bytes.slice(start..));
-                    break;
-                };
-                let is_admitted = self.declared_queues.admit(
-                    self.shards.directory(),
-                    self.settings.limits,
-                    &change.vhost,
-                    &change.op,
-                );
-                admitted.push(match is_admitted {
-                    true => bytes.slice(start..bytes.len() - rest),
-                    false => placeholder(run, number),
-                });
-            }
+        let mut items = Items(bytes);
+        let mut rest = bytes.len();
+        while let Some(item_read) = items.next() {
+            let start = bytes.len() - std::mem::replace(&mut rest, items.0.len());
+            let Ok((run, number, change)) = item_read else {
+                // Who applies it says what is wrong.
+                admitted.push(bytes.slice(start..));
+                break;
+            };
+            let is_admitted =
+                self.declared_queues.admit(self.shards.directory(), self.settings.limits, &change.vhost, &change.op);
+            admitted.push(match is_admitted {
+                true => bytes.slice(start..bytes.len() - rest),
+                false => placeholder(run, number),
+            });
         }
         admitted
     }
 
     fn propose(&mut self, gathered: Vec<Bytes>) {
         let mut entry = vec![FORMAT];
-        for item in self.limit_queues(&gathered) {
-            entry.extend_from_slice(&item);
+        for items in &gathered {
+            self.limit_queues(items).iter().for_each(|item| entry.extend_from_slice(item));
             if entry.len() > ENTRY_BYTES {
                 self.entries.push_back(payload(std::mem::replace(&mut entry, vec![FORMAT])));
             }
@@ -451,6 +449,7 @@ impl ReplicatedMetadata {
             Ok(items) => items,
             Err(error) => panic!("cannot decode metadata entry {index}: {error}"),
         };
+        let mut batch: Vec<Logged> = Vec::new();
         for (place, item) in (0..).zip(items) {
             let (run, number, change) =
                 item.unwrap_or_else(|error| panic!("cannot decode metadata entry {index}: {error}"));
@@ -461,20 +460,34 @@ impl ReplicatedMetadata {
             }
             *last = number;
             let is_own = run == self.peers.incarnation();
-            let reply_to = self.kept.front().filter(|kept| is_own && kept.number == number);
-            let reply_to =
-                reply_to.and_then(|kept| kept.reply_to.as_ref()).map(|reply_to| Arc::clone(&reply_to.handle));
-            let user = reply_to.as_ref().map_or(NODE_USER, |handle| handle.user());
-            let cause = if is_own { Cause::User(user) } else { Cause::Elsewhere };
-            let id = QueueId(index.0 << PLACE_BITS | place);
-            let result = self.apply(&change, id, cause);
-            if is_own && let Some(kept) = self.kept.pop_front_if(|kept| kept.number == number) {
-                if reply_to.is_some_and(|handle| handle.is_released.load(Ordering::SeqCst)) {
-                    self.delete_if_exclusive(&change, local_queue(id));
-                }
-                let is_void = kept.validity == Validity::Withdrawn && change.op == ClusterOp::Nothing.into();
-                self.answers.add(index, kept.reply_to, if is_void { Err(withdrawn()) } else { result });
+            let kept = self.kept.pop_front_if(|kept| is_own && kept.number == number);
+            let logged = Logged { change, id: QueueId(index.0 << PLACE_BITS | place), is_own, kept };
+            if batch.last().is_some_and(|last| !last.is_applied_with(&logged)) {
+                self.apply_batch(index, std::mem::take(&mut batch));
             }
+            batch.push(logged);
+        }
+        self.apply_batch(index, batch);
+    }
+
+    /// Applies one change or several consecutive declarations, and answers this node's requests.
+    fn apply_batch(&mut self, index: Index, batch: Vec<Logged>) {
+        let Some(first) = batch.first() else { return };
+        let cause = first.cause();
+        let results = match (batch.len() > 1).then(|| self.shards.directory().vhost(&first.change.vhost)).flatten() {
+            Some(vhost) => {
+                let ops = Vec::from_iter(batch.iter().map(|it| (&it.change.op, it.id)));
+                self.apply_to_topology(&vhost, &ops, cause)
+            }
+            None => batch.iter().map(|it| self.apply(&it.change, it.id, cause)).collect(),
+        };
+        for (Logged { change, id, kept, .. }, result) in batch.into_iter().zip(results) {
+            let Some(kept) = kept else { continue };
+            if kept.reply_to.as_ref().is_some_and(|it| it.handle.is_released.load(Ordering::SeqCst)) {
+                self.delete_if_exclusive(&change, local_queue(id));
+            }
+            let is_void = kept.validity == Validity::Withdrawn && change.op == ClusterOp::Nothing.into();
+            self.answers.add(index, kept.reply_to, if is_void { Err(withdrawn()) } else { result });
         }
     }
 
@@ -542,26 +555,45 @@ impl ReplicatedMetadata {
         {
             return self.apply_mqtt(&vhost, op, id, cause);
         }
+        self.apply_to_topology(&vhost, &[(&change.op, id)], cause).pop().expect("every change has a result")
+    }
+
+    /// Applies changes under one lock, so that no message is routed by a part of them.
+    fn apply_to_topology(
+        &mut self,
+        vhost: &Arc<Vhost>,
+        ops: &[(&Op, QueueId)],
+        cause: Cause<'_>,
+    ) -> Vec<Result<Applied, Exception>> {
         let Self { shards, peers, state, .. } = self;
-        let location_of = |home: &OwnerNode| state::location_of_owner(shards, home, id);
         let mut created = |record: &Arc<QueueRecord>, home: Option<&OwnerNode>| {
             if let Some(home) = home {
                 state.homes.insert(record.id, *home);
             }
             shards.configure_stream(record);
             if home.is_none_or(|home| home.run == peers.incarnation()) {
-                shards.queue_created(&vhost, record);
+                shards.queue_created(vhost, record);
             }
         };
-        let result = vhost.apply(cause, |topology| {
-            apply_in_cluster(topology, &change.op, id, local_queue(id), &location_of, &mut created)
+        let outcomes = vhost.apply(cause, |topology| {
+            let mut outcomes = Vec::with_capacity(ops.len());
+            for &(op, id) in ops {
+                let location_of = |home: &OwnerNode| state::location_of_owner(shards, home, id);
+                outcomes.push(apply_in_cluster(topology, op, id, local_queue(id), &location_of, &mut created));
+            }
+            outcomes
         });
-        let (applied, gone) = result?;
-        gone.iter().for_each(|record| self.forget(record));
-        if let Op::DeclareQueue(declare) | Op::RecreateQueue { declare, .. } = &change.op {
-            self.add_to_mqtt_session(&vhost, &declare.name, cause);
+        let mut results = Vec::with_capacity(ops.len());
+        for (&(op, _), outcome) in ops.iter().zip(outcomes) {
+            if let Ok((_, gone)) = &outcome {
+                gone.iter().for_each(|record| self.forget(record));
+                if let Op::DeclareQueue(declare) | Op::RecreateQueue { declare, .. } = op {
+                    self.add_to_mqtt_session(vhost, &declare.name, cause);
+                }
+            }
+            results.push(outcome.map(|(applied, _)| applied));
         }
-        Ok(applied)
+        results
     }
 
     /// The record of a queue is gone: so is the queue, if it is not already.

@@ -13,6 +13,9 @@ use metadata::{Change, ClusterOp, EncodedChange};
 use super::ReplicatedMetadata;
 use super::items::{item, of_nobody, placeholder};
 
+/// A larger group of changes is split into several entries. Followers buffer a whole entry, and routing waits while it is applied.
+const MAX_GROUP_BYTES: usize = 4 << 20;
+
 /// How long a change is valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Validity {
@@ -29,6 +32,8 @@ pub(super) struct Kept {
     pub(super) item: Bytes,
     pub(super) reply_to: Option<ReplyTo>,
     pub(super) validity: Validity,
+    /// It belongs to the group of the previous change.
+    continues_group: bool,
 }
 
 impl ReplicatedMetadata {
@@ -36,6 +41,33 @@ impl ReplicatedMetadata {
     pub(super) fn keep(&mut self, change: &Change, reply_to: Option<ReplyTo>) {
         let fenced = reply_to.as_ref().and_then(|reply_to| self.fence_mqtt_request(change, &reply_to.handle));
         self.keep_as(fenced.as_ref().unwrap_or(change), reply_to, Validity::Requested);
+    }
+
+    /// Asks for changes that share one log entry.
+    pub(super) fn keep_group(&mut self, group: Vec<(Change, ReplyTo)>) {
+        let (first, gathered) = (self.kept.len(), self.gathered.len());
+        for (change, reply_to) in group {
+            self.keep(&change, Some(reply_to));
+        }
+        if self.kept.len() > first + 1 {
+            self.kept.range_mut(first + 1..).for_each(|kept| kept.continues_group = true);
+            self.gathered.truncate(gathered);
+            self.gather_from(first);
+        }
+    }
+
+    /// Gathers the pending changes from this position, with one element for each group.
+    fn gather_from(&mut self, first: usize) {
+        let mut items: Vec<u8> = Vec::new();
+        for kept in self.kept.range(first..) {
+            if !items.is_empty() && (!kept.continues_group || items.len() >= MAX_GROUP_BYTES) {
+                self.gathered.push(std::mem::take(&mut items).into());
+            }
+            items.extend_from_slice(&kept.item);
+        }
+        if !items.is_empty() {
+            self.gathered.push(items.into());
+        }
     }
 
     /// Asks for a change that is valid only while this node remains the leader.
@@ -61,7 +93,7 @@ impl ReplicatedMetadata {
         };
         let item = item(self.peers.incarnation(), self.next, &change);
         self.gathered.push(item.clone());
-        self.kept.push_back(Kept { number: self.next, item, reply_to, validity });
+        self.kept.push_back(Kept { number: self.next, item, reply_to, validity, continues_group: false });
         self.next += 1;
     }
 
@@ -73,7 +105,7 @@ impl ReplicatedMetadata {
     /// Sends the changes again that are still wanted.
     pub(super) fn send_all_again(&mut self) {
         self.withdraw(|kept| kept.reply_to.as_ref().is_some_and(|it| it.handle.is_released.load(Ordering::SeqCst)));
-        self.gathered.extend(self.kept.iter().map(|kept| kept.item.clone()));
+        self.gather_from(0);
     }
 
     fn withdraw(&mut self, is_obsolete: impl Fn(&Kept) -> bool) {
