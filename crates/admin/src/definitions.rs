@@ -2,13 +2,14 @@
 //! which RabbitMQ 3.8 to 4.3 writes and reads them.
 //!
 //! An import adds: users, permissions, parameters and policies replace those of the same name, queues, exchanges and bindings that are there stay as they
-//! are. Each section is one batch for the metadata's log. An item that cannot be is named in the report, and the rest is imported.
+//! are. Each section is one batch for the metadata's log, except that queues, exchanges and bindings are ordered by their routes. An item that cannot be is named in the report, and the rest is imported.
 
 mod export;
 mod extensions;
 mod foreign;
 mod import;
 mod queue_state;
+mod route_order;
 
 pub(crate) use import::{VhostDefaults, arguments as item_arguments};
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use amqp::Exception;
-use inboxes::{ClientInput, ConnectionHandle, Event, MetadataInput, ReplyTo, ShardInput, ShardSlot};
+use inboxes::{ClientInput, ConnectionHandle, Event, MAX_GROUP_CHANGES, MetadataInput, ReplyTo, ShardInput, ShardSlot};
 use metadata::{Applied, Before, Change};
 use node::ANSWER_PATIENCE;
 use node::audit::Actor;
@@ -83,16 +83,31 @@ impl Link {
 
     /// Has changes written and applied, in order, many with one sync. Those behind a refused one are made all the same.
     pub(crate) async fn changes(&mut self, changes: Vec<Change>) -> Vec<Result<Applied, Exception>> {
+        let sizes = vec![1; changes.len()];
+        self.change_groups(changes, sizes).await
+    }
+
+    /// Like [`Self::changes`]. The changes are divided into consecutive groups of these sizes, and each group shares one log entry.
+    pub(crate) async fn change_groups(
+        &mut self,
+        changes: Vec<Change>,
+        sizes: Vec<usize>,
+    ) -> Vec<Result<Applied, Exception>> {
         let mut results = Vec::with_capacity(changes.len());
-        let mut changes = changes.into_iter().peekable();
-        while changes.peek().is_some() {
+        let parts = |size: usize| (0..size).step_by(MAX_GROUP_CHANGES).map(move |at| MAX_GROUP_CHANGES.min(size - at));
+        let sizes: Vec<usize> = sizes.into_iter().flat_map(parts).collect();
+        let (mut changes, mut sizes) = (changes.into_iter(), sizes.into_iter().peekable());
+        while sizes.peek().is_some() {
             let first = self.next_token;
             let mut before = Vec::new();
-            for change in changes.by_ref().take(IN_FLIGHT) {
-                let reply_to = self.reply_to();
-                let record = audit::of_change(&self.actor, &self.node, &change);
-                before.push((Before::of(self.node.directory(), &change), record));
-                self.node.metadata().send(MetadataInput::Change { change, reply_to: Some(reply_to) });
+            while let Some(size) = sizes.next_if(|_| before.len() < IN_FLIGHT) {
+                let mut group = Vec::with_capacity(size);
+                for change in changes.by_ref().take(size) {
+                    let record = audit::of_change(&self.actor, &self.node, &change);
+                    before.push((Before::of(self.node.directory(), &change), record));
+                    group.push((change, self.reply_to()));
+                }
+                self.node.metadata().send(MetadataInput::ChangeGroup(group));
             }
             for (answer, (before, record)) in self.answers(first).await.into_iter().zip(before) {
                 let result = match answer {

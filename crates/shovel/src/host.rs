@@ -140,7 +140,7 @@ pub trait Host: Network {
     /// All that is to run in the cluster.
     fn assigned(&self) -> Vec<Assigned>;
 
-    /// Whether a running restore can have exchanges whose bindings it has not created yet.
+    /// Whether a running restore can have bindings of existing exchanges that it has not created yet.
     fn is_restoring_definitions(&self) -> bool;
 
     /// The lower bound of `src-delete-after-duration`. It gives a shovel time to move messages.

@@ -76,7 +76,7 @@ pub(crate) async fn run(
     }
     if let (true, None, None, Some(exchange)) = (messages > 0, &to.address, &to.queue, &to.exchange) {
         require_exchange(&mut destination, exchange, shovel.ack_mode).await?;
-        // A restore declares an exchange before its bindings, and the exchange would drop the backlog in between.
+        // The `amq.*` exchanges of a restored virtual host exist before their bindings, and would drop the backlog in between.
         if host.is_restoring_definitions() {
             tracing::info!(shovel = key.name, vhost = key.vhost, "shovel waits for the definitions of a restore");
         }

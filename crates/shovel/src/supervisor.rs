@@ -106,8 +106,8 @@ impl Shovels {
     /// Answers `false` when the node stops.
     fn adjust(&self) -> bool {
         let assigned = self.host.assigned();
-        // A link would drop its upstream's backlog into an exchange without bindings. This check must follow the list, so that it
-        // notices each restore that has declared a listed exchange.
+        // A restored policy can federate an existing exchange before its bindings are restored, and the link would drop its backlog.
+        // This check must follow the list, so that it notices each restore that has set such a policy.
         let defers_links = self.host.is_restoring_definitions();
         let mut all = self.all.lock();
         let Some(All { running, ending }) = all.as_mut() else { return false };

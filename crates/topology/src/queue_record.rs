@@ -531,7 +531,10 @@ impl Topology {
     }
 
     /// Refuses a connection that uses another's exclusive queue.
-    pub(super) fn refuse_locked(
+    ///
+    /// # Errors
+    /// The queue is exclusive to another connection (405).
+    pub fn refuse_locked(
         &self,
         record: &QueueRecord,
         connection: ConnectionId,

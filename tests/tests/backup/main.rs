@@ -18,6 +18,7 @@ mod repetition;
 mod replacement;
 mod retained;
 mod round_trip;
+mod route_order;
 mod safeguards;
 mod storage_limit;
 mod streams;

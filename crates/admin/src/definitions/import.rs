@@ -1,6 +1,9 @@
 //! Definitions that become what a node has.
 
+use std::collections::BTreeSet;
+
 use amqp::FieldTable;
+use backup::definitions::MQTT_SESSIONS;
 use metadata::{AdminOp, Applied, Binding, Change, ClusterOp, DeclareQueue, Op, USER_LIMITS, VHOST_LIMITS, VhostInfo};
 use queue::QueueId;
 use serde_json::{Map, Value};
@@ -8,11 +11,10 @@ use shovel::{SHOVEL, check_shovel};
 use topology::auth::{HashAlgorithm, Password, Pattern, Tag};
 use topology::policy::{OPERATOR_POLICY, POLICY};
 use topology::strip_crlf;
-use topology::{
-    BindingPlace, ConnectionId, DECLARED_BY, ExchangeDeclare, ExchangeKind, Presence, QueueDeclare, values,
-};
+use topology::{ConnectionId, DECLARED_BY, ExchangeDeclare, ExchangeKind, Presence, QueueDeclare, values};
 
 use super::export::not_definitions;
+use super::route_order::{Resource, declared_resource};
 use super::{ImportReport, MAX_DEFINITIONS_BYTES};
 use crate::policy_selection::is_own_export;
 use crate::{Admin, AdminError, parameters, users, vhosts};
@@ -44,6 +46,15 @@ enum Step {
     Done,
     /// Passed over, and why.
     Skip(String),
+}
+
+/// A change that an item needs.
+struct Planned {
+    change: Change,
+    /// The name of the item in the report.
+    label: String,
+    /// Why the item is invalid, if the change is a substitute.
+    problem: Option<String>,
 }
 
 /// The configured defaults that an import gives to a new virtual host.
@@ -111,7 +122,7 @@ impl Admin {
             self.adapt_foreign_document(&mut document);
         }
         type Section = (&'static str, fn(&Admin, &Item) -> Result<Vec<Step>, AdminError>);
-        let sections: [Section; 12] = [
+        let sections: [Section; 7] = [
             ("users", Admin::import_user),
             (
                 "vhosts",
@@ -123,20 +134,16 @@ impl Admin {
             ),
             // A restriction applies before the access that it restricts.
             ("topic_permissions", Admin::import_topic_permissions),
-            ("users", Admin::import_own_permissions),
             ("permissions", Admin::import_permissions),
             ("parameters", Admin::import_parameter),
             ("global_parameters", Admin::import_global_parameter),
             ("policies", Admin::import_policy),
-            ("queues", Admin::import_queue),
-            ("exchanges", Admin::import_exchange),
-            ("bindings", Admin::import_binding),
-            (backup::definitions::MQTT_SESSIONS, |admin, item| {
-                Ok(vec![admin.mqtt_session_change(item)?.map_or(Step::Done, Step::Change)])
-            }),
         ];
-        let mut policies = Vec::new();
+        let (mut policies, mut new_permissions) = (Vec::new(), Vec::new());
         for (name, import) in sections {
+            if let ("permissions", Some(Value::Array(items))) = (name, document.get_mut(name)) {
+                new_permissions.extend(items.extract_if(.., |item| !self.overwrites_permissions(item)));
+            }
             if name == "parameters" {
                 self.import_policy_selection(&document).await?;
                 if orders_policies {
@@ -148,12 +155,11 @@ impl Admin {
                     }
                 }
             }
-            match document.get(name) {
-                None | Some(Value::Null) => {}
-                Some(Value::Array(items)) => self.import_section(name, items, import, &mut report).await,
-                Some(_) => return Err(not_definitions(format_args!("'{name}' is not a list"))),
-            }
+            self.import_section(name, section_of(&document, name)?, import, &mut report).await;
         }
+        self.import_topology(&document, &mut report).await?;
+        let sessions = section_of(&document, MQTT_SESSIONS)?;
+        self.import_section(MQTT_SESSIONS, sessions, Admin::import_mqtt_session, &mut report).await;
         while let Some(&(section, _)) = policies.first() {
             let count = policies.iter().take_while(|it| it.0 == section).count();
             let items: Vec<Value> = policies.drain(..count).map(|it| it.1).collect();
@@ -163,6 +169,9 @@ impl Admin {
                 self.import_section(section, &items, Admin::import_parameter, &mut report).await;
             }
         }
+        // The predeclared exchanges drop messages until their routes exist, so users gain access only now.
+        self.import_section("users", section_of(&document, "users")?, Admin::import_own_permissions, &mut report).await;
+        self.import_section("permissions", &new_permissions, Admin::import_permissions, &mut report).await;
         if !links.is_empty() {
             self.import_section("parameters", &links, Admin::import_parameter, &mut report).await;
         }
@@ -183,6 +192,36 @@ impl Admin {
         Ok(())
     }
 
+    /// Whether the user of a permissions item already has permissions in its virtual host.
+    fn overwrites_permissions(&self, item: &Value) -> bool {
+        let vhost = item["vhost"].as_str().unwrap_or(self.node.settings().default_vhost.as_str());
+        item["user"].as_str().is_some_and(|user| self.has_permissions(user, vhost))
+    }
+
+    /// Imports the queues, exchanges and bindings. A queue or an exchange becomes visible only with its complete routes.
+    async fn import_topology(&mut self, document: &Item, report: &mut ImportReport) -> Result<(), AdminError> {
+        let mut planned = self.plan_section("queues", section_of(document, "queues")?, Admin::import_queue, report);
+        planned.extend(self.plan_section(
+            "exchanges",
+            section_of(document, "exchanges")?,
+            Admin::import_exchange,
+            report,
+        ));
+        let bindings = {
+            let declared: BTreeSet<_> = planned.iter().filter_map(|it| declared_resource(&it.change)).collect();
+            let import = |admin: &Admin, item: &Item| admin.import_binding(item, &declared);
+            self.plan_section("bindings", section_of(document, "bindings")?, import, report)
+        };
+        planned.extend(bindings);
+        let groups = self.route_groups(&Vec::from_iter(planned.iter().map(|it| &it.change)));
+        let mut ordered: Vec<(usize, Planned)> = groups.into_iter().zip(planned).collect();
+        ordered.sort_by_key(|(group, _)| *group);
+        let sizes: Vec<usize> = ordered.chunk_by(|one, next| one.0 == next.0).map(<[_]>::len).collect();
+        let planned: Vec<Planned> = ordered.into_iter().map(|(_, planned)| planned).collect();
+        self.apply_planned(planned, sizes, report).await;
+        Ok(())
+    }
+
     async fn import_section(
         &mut self,
         section: &str,
@@ -190,7 +229,20 @@ impl Admin {
         import: fn(&Admin, &Item) -> Result<Vec<Step>, AdminError>,
         report: &mut ImportReport,
     ) {
-        let (mut changes, mut labels) = (Vec::new(), Vec::new());
+        let planned = self.plan_section(section, items, import, report);
+        let sizes = vec![1; planned.len()];
+        self.apply_planned(planned, sizes, report).await;
+    }
+
+    /// Returns the changes that the items need, and reports the items that need none.
+    fn plan_section(
+        &self,
+        section: &str,
+        items: &[Value],
+        import: impl Fn(&Admin, &Item) -> Result<Vec<Step>, AdminError>,
+        report: &mut ImportReport,
+    ) -> Vec<Planned> {
+        let mut planned = Vec::new();
         for item in items {
             // The export of one virtual host does not name it.
             let placed = match item {
@@ -213,12 +265,10 @@ impl Admin {
                     for step in steps {
                         match step {
                             Step::Change(change) => {
-                                changes.push(change);
-                                labels.push((label.clone(), None));
+                                planned.push(Planned { change, label: label.clone(), problem: None })
                             }
                             Step::Substitute(change, reason) => {
-                                changes.push(change);
-                                labels.push((label.clone(), Some(reason)));
+                                planned.push(Planned { change, label: label.clone(), problem: Some(reason) });
                             }
                             Step::Done => report.imported += 1,
                             Step::Skip(why) => report.skipped(&label, why),
@@ -227,8 +277,16 @@ impl Admin {
                 }
             }
         }
+        planned
+    }
+
+    /// Applies the changes in groups of these sizes, and reports the results.
+    async fn apply_planned(&mut self, planned: Vec<Planned>, sizes: Vec<usize>, report: &mut ImportReport) {
+        let (changes, labels): (Vec<Change>, Vec<(String, Option<String>)>) =
+            planned.into_iter().map(|it| (it.change, (it.label, it.problem))).unzip();
         let queues = Vec::from_iter(changes.iter().map(declared_queue));
-        for (((label, problem), queue), result) in labels.iter().zip(queues).zip(self.link.changes(changes).await) {
+        let results = self.link.change_groups(changes, sizes).await;
+        for (((label, problem), queue), result) in labels.iter().zip(queues).zip(results) {
             let is_missing = || queue.as_ref().is_some_and(|(vhost, name)| self.find_queue(vhost, name).is_err());
             match (result, problem) {
                 // The metadata leader turns a declaration beyond a queue limit into an empty change.
@@ -531,7 +589,12 @@ impl Admin {
         Ok(steps)
     }
 
-    fn import_binding(&self, item: &Item) -> Result<Vec<Step>, AdminError> {
+    fn import_mqtt_session(&self, item: &Item) -> Result<Vec<Step>, AdminError> {
+        Ok(vec![self.mqtt_session_change(item)?.map_or(Step::Done, Step::Change)])
+    }
+
+    /// `declared` has the queues and exchanges that the import is about to declare.
+    fn import_binding(&self, item: &Item, declared: &BTreeSet<Resource>) -> Result<Vec<Step>, AdminError> {
         let (source, destination) = (strip_crlf(text(item, "source")?), strip_crlf(text(item, "destination")?));
         let has_key = item.get("routing_key").is_some_and(|key| !key.is_null());
         let (vhost_name, key) = (text(item, "vhost")?, if has_key { text(item, "routing_key")? } else { "" });
@@ -541,22 +604,29 @@ impl Admin {
         }
         let vhost = self.node.vhost(vhost_name).ok_or_else(|| AdminError::NoSuchVhost(vhost_name.to_owned()))?;
         let to_queue = text(item, "destination_type")? == "queue";
-        let place: BindingPlace = {
-            let topology = vhost.read();
-            let mut exchanges = std::iter::once(&source).chain((!to_queue).then_some(&destination));
-            if let Some(missing) = exchanges.find(|name| topology.find_exchange(name).is_none()) {
-                // RabbitMQ exports bindings of internal exchanges, and not these, and passes such bindings over.
-                return Ok(vec![Step::Skip(format!("exchange {missing} does not exist"))]);
+        let is_new = |name: &str, is_queue: bool| declared.contains(&Resource::new(vhost_name, name, is_queue));
+        let topology = vhost.read();
+        let mut exchanges = std::iter::once(&source).chain((!to_queue).then_some(&destination));
+        if let Some(missing) = exchanges.find(|name| topology.find_exchange(name).is_none() && !is_new(name, false)) {
+            // RabbitMQ exports the bindings of internal exchanges without those exchanges, and skips them on import.
+            return Ok(vec![Step::Skip(format!("exchange {missing} does not exist"))]);
+        }
+        if is_new(&source, false) || is_new(&destination, to_queue) {
+            // The state machine checks the binding, except for the ownership of an exclusive queue.
+            if let Some(record) = topology.find_queue(&destination).filter(|_| to_queue) {
+                topology.refuse_locked(record, NOBODY, amqp::MethodId::QUEUE_BIND)?;
             }
-            if to_queue {
+        } else {
+            let place = if to_queue {
                 topology.check_bind_queue(&destination, &source, key, &arguments, NOBODY)?
             } else {
                 topology.check_bind_exchange(&destination, &source, key, &arguments)?
+            };
+            if place.presence == Presence::There {
+                return Ok(vec![Step::Done]);
             }
-        };
-        if place.presence == Presence::There {
-            return Ok(vec![Step::Done]);
         }
+        drop(topology);
         let binding = Binding {
             destination: destination.as_ref().into(),
             source: source.as_ref().into(),
@@ -565,6 +635,15 @@ impl Admin {
         };
         let op = if to_queue { Op::BindQueue(binding) } else { Op::BindExchange(binding) };
         Ok(vec![Step::Change(Change { vhost: vhost_name.into(), op })])
+    }
+}
+
+/// The items of a section, which can be absent.
+fn section_of<'a>(document: &'a Item, name: &str) -> Result<&'a [Value], AdminError> {
+    match document.get(name) {
+        None | Some(Value::Null) => Ok(&[]),
+        Some(Value::Array(items)) => Ok(items),
+        Some(_) => Err(not_definitions(format_args!("'{name}' is not a list"))),
     }
 }
 
