@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::fs::File;
 use std::io::{self, BufWriter, IsTerminal as _, Read as _};
 use std::os::fd::AsFd as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -144,6 +145,13 @@ impl Target {
             out.get_ref().sync_all()?;
         }
         let Some((temporary, mut path)) = rename else { return Ok((bytes, None)) };
+        // Without a working lock, another command takes this file for a stale one, and creates its own under the same name.
+        let written = out.get_ref().metadata()?.ino();
+        ensure!(
+            temporary.metadata().is_ok_and(|found| found.ino() == written),
+            "{} was deleted, or replaced by another backup",
+            temporary.display()
+        );
         if keeps_previous {
             let named = |name: &str| path.with_added_extension(format!("{name}.{FILE_EXTENSION}"));
             path = named(&manifest.name_aside(|name| read_file_manifest(&File::open(named(name)).ok()?).ok())?);
@@ -277,4 +285,21 @@ fn receive(args: &BackupArgs, path: &Path, socket: &UnixStream) -> anyhow::Resul
 /// The number of messages that earlier backups have not copied.
 fn new_messages(manifest: &Manifest) -> u64 {
     manifest.queues.iter().map(|queue| queue.live.count_within(queue.copied_from, u64::MAX)).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Manifest, Target};
+
+    #[test]
+    fn the_temporary_file_of_another_command_does_not_replace_a_backup() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("daily.wmqbackup");
+        std::fs::write(&path, "previous").expect("written");
+        let first = Target::open(&path, true).expect("opened");
+        std::fs::remove_file(directory.path().join("daily.wmqbackup.partial")).expect("removed");
+        let _second = Target::open(&path, true).expect("opened");
+        assert!(first.commit(Manifest::default(), false).is_err());
+        assert_eq!(std::fs::read(&path).expect("read"), b"previous");
+    }
 }
