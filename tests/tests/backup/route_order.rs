@@ -3,14 +3,15 @@
 use std::process::Stdio;
 
 use amq_protocol::protocol::{AMQPClass, confirm};
+use amq_protocol::types::FieldTable;
 use serde_json::{Value, json};
 use warrenmq_tests::cluster::Cluster;
-use warrenmq_tests::methods::exchange_declare;
+use warrenmq_tests::methods::{consume, exchange_declare, queue_bind};
 use warrenmq_tests::wire::Payload;
 use warrenmq_tests::{Node, Wire, With as _};
 
 use crate::safeguards::back_up;
-use crate::{command, succeeds};
+use crate::{command, declare, restore, succeeds};
 
 fn binding(source: &str, destination: &str, kind: &str, key: &str) -> Value {
     json!({"source": source, "destination": destination, "destination_type": kind, "routing_key": key})
@@ -52,10 +53,10 @@ fn a_restored_exchange_routes_its_first_message() {
     let (source, cluster) = (source(), Cluster::start());
     cluster.is_whole();
     let [_, restoring, serving] = cluster.nodes();
-    let mut restore = command("restore", &restoring.data_dir(), &back_up(&source), &[]);
-    let mut restore = restore.stderr(Stdio::piped()).spawn().expect("it runs");
+    let mut running = command("restore", &restoring.data_dir(), &back_up(&source), &[]);
+    let mut running = running.stderr(Stdio::piped()).spawn().expect("it runs");
     let mut client = loop {
-        let has_exited = restore.try_wait().expect("a status").is_some();
+        let has_exited = running.try_wait().expect("a status").is_some();
         let mut client = Wire::open(serving);
         client.call(confirm::Select::default());
         client.send(exchange_declare("entry", "direct").with(|m| m.passive = true));
@@ -65,6 +66,30 @@ fn a_restored_exchange_routes_its_first_message() {
         assert!(!has_exited, "the restore has not created the exchange");
     };
     client.publish("entry", "last", "first").all_confirmed(1..=1);
-    succeeds(restore.wait_with_output().expect("it exits"));
+    succeeds(running.wait_with_output().expect("it exits"));
     client.has_ready("end", 1);
+}
+
+#[test]
+fn a_user_gains_access_after_the_bindings_are_restored() {
+    let (source, target) = (Node::start(), Node::start());
+    declare(&source, "q", FieldTable::default());
+    Wire::open(&source).call(queue_bind("q", "amq.topic", "#"));
+    source.ctl_ok(&["add_user", "app", "secret"]);
+    source.ctl_ok(&["set_permissions", "app", ".*", ".*", ".*"]);
+    declare(&target, "events", FieldTable::default());
+    let mut client = Wire::open(&target);
+    client.call(queue_bind("events", "amq.rabbitmq.event", "permission.created"));
+    client.call(queue_bind("events", "amq.rabbitmq.event", "binding.created"));
+    client.call(consume("events", "observer").with(|m| m.no_ack = true));
+    succeeds(restore(&target, &back_up(&source), &[]));
+    let mut has_binding = false;
+    loop {
+        let event = client.delivery();
+        if event.method.routing_key.as_str() == "permission.created" {
+            break;
+        }
+        has_binding |= String::from_utf8_lossy(&event.raw_properties).contains("amq.topic");
+    }
+    assert!(has_binding);
 }
