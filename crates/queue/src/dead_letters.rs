@@ -179,12 +179,15 @@ impl Machine {
         !self.is_sending_letters() || self.upkeep.as_deref().is_none_or(is_overdue)
     }
 
-    /// Whether another message may expire or be dropped now. A client does not wait for room that stalled letters would have to make.
+    /// Whether another message may expire or be dropped now. A client waits neither for a late node's report, nor for room that
+    /// stalled letters would have to make.
     pub(crate) fn may_dispose(&self) -> bool {
         let is_getting = self.upkeep.as_ref().is_some_and(|upkeep| upkeep.letters.is_getting);
-        !self.settings.dead_letters()
-            || self.letters() < LETTERS_IN_FLIGHT as u64
-            || (self.stalled_letters().0 > 0 && (is_getting || self.consumers.next().is_some()))
+        let has_client = || is_getting || self.consumers.next().is_some();
+        (!self.may_have_late_holders() || has_client())
+            && (!self.settings.dead_letters()
+                || self.letters() < LETTERS_IN_FLIGHT as u64
+                || (self.stalled_letters().0 > 0 && has_client()))
     }
 
     /// Dead-letters an unlinked message, or discards it if the queue has no dead-letter exchange.

@@ -229,6 +229,7 @@ impl Machine {
         }
         let mut drops = DROPS_PER_ENQUEUE * self.next.0.saturating_sub(upkeep.fresh_from.0);
         while drops > 0
+            && self.may_dispose()
             && self.ready.len().saturating_sub(max) > TOLERATED_EXCESS
             && let Some(head) = self.ready.head()
         {

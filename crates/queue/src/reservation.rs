@@ -51,6 +51,8 @@ pub(crate) struct Reservation {
     is_awaited: bool,
     /// How much is reserved beyond what consumers have room for.
     ahead: u64,
+    /// A late node may consume from the queue, and may hold messages below `marked`. See [`Shard::await_reports`](crate::Shard::await_reports).
+    pub(crate) awaits_reports: bool,
 }
 
 impl Reservation {
@@ -65,6 +67,7 @@ impl Reservation {
             is_urgent: false,
             is_awaited: false,
             ahead: 0,
+            awaits_reports: false,
         }
     }
 
@@ -109,9 +112,9 @@ impl Machine {
             return;
         }
         let known = self.reservation.logged.min(self.next_sequence());
-        let logged = self.reservation.logged;
-        self.reservation =
-            Reservation { logged, marked: known, granted: known, asked: known, ..Reservation::new(&self.settings) };
+        let Reservation { logged, awaits_reports, .. } = self.reservation;
+        let new = Reservation::new(&self.settings);
+        self.reservation = Reservation { logged, marked: known, granted: known, asked: known, awaits_reports, ..new };
         if logged > known {
             self.reserve_anew(known);
         }

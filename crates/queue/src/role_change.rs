@@ -8,7 +8,7 @@ use crate::{Journal, Machine, Settings, Tally};
 /// How long a new leader waits for the other nodes, in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FailoverTimeouts {
-    /// An auto-delete queue is deleted if none of its consumers is reported within this time. A queue with consumers expires no earlier.
+    /// An auto-delete queue is deleted if none of its consumers is reported within this time.
     pub consumers_return_ms: u64,
     /// Dead-lettering is paused for this time, in which the leader learns which messages of its predecessor have arrived. That takes
     /// milliseconds, or one election if the leader of the target queue has failed too.
@@ -67,18 +67,33 @@ impl Machine {
         if self.locations.marks().timed {
             self.need_upkeep();
         }
-        let expires_ms = self.settings.rule(|limits| limits.expires_ms);
-        let grace_ms = expires_ms.map_or(0, |expires_ms| timeouts.consumers_return_ms.saturating_sub(expires_ms));
+        let has_expiry = self.settings.rule(|limits| limits.expires_ms).is_some();
         match &mut self.upkeep {
-            // A short expiry must not elapse before the consumers are reported. The record stays, because the leader can change again.
-            Some(upkeep) if grace_ms > 0 && !after_start && upkeep.used_until_ms == Journal::IN_USE => {
-                upkeep.used_at = latest.saturating_add(grace_ms);
-            }
-            Some(upkeep) if expires_ms.is_some() && (1..Journal::IN_USE).contains(&upkeep.used_until_ms) => {
+            Some(upkeep) if has_expiry && (1..Journal::IN_USE).contains(&upkeep.used_until_ms) => {
                 upkeep.used_at = upkeep.used_until_ms.min(latest).max(up_since);
             }
             _ => self.used(latest),
         }
+    }
+
+    /// Whether messages that appear ready may be unacknowledged on a node that has not reported.
+    #[inline]
+    pub(crate) fn may_have_late_holders(&self) -> bool {
+        self.reservation.awaits_reports && self.locations.live().intersects(0, self.reservation.marked.0)
+    }
+
+    /// Ends the wait for late nodes. Returns whether the queue may have postponed a removal.
+    pub(crate) fn end_reports(&mut self, latest: u64, timeouts: FailoverTimeouts) -> bool {
+        let was_waiting = std::mem::take(&mut self.reservation.awaits_reports);
+        let Some(upkeep) = self.upkeep.as_mut().filter(|_| was_waiting) else { return false };
+        if self.consumers.len() > 0 || upkeep.used_until_ms != Journal::IN_USE {
+            // A consumer or a declaration has cancelled a postponed auto-delete.
+            upkeep.consumers_return_ms = Some(timeouts.consumers_return_ms);
+        } else if !self.settings.auto_delete {
+            // The consumers of a dead node end now, so the expiry starts now.
+            self.used(latest);
+        }
+        true
     }
 }
 

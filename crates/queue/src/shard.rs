@@ -59,8 +59,6 @@ pub struct Shard {
     /// See [`Shard::set_rejects_nothing`].
     rejects_nothing: bool,
     failover_timeouts: FailoverTimeouts,
-    /// See [`Shard::expect_late_consumers`].
-    late_consumers_until_ms: u64,
     aliases: Aliases,
     /// The idempotent publishes that [`Shard::apply`] has accepted.
     publishes: crate::PublishIds,
@@ -534,18 +532,10 @@ impl Shard {
         }
     }
 
-    /// A connected node has not reported its consumers to the new leader. An auto-delete queue whose last known consumer ends within the
-    /// failover timeout is therefore not deleted at once. A deletion with `if_unused` waits for a consumer or for that timeout.
-    pub fn expect_late_consumers(&mut self) {
-        self.late_consumers_until_ms = self.work.now.saturating_add(self.failover_timeouts.consumers_return_ms);
-    }
-
-    /// Deletes a queue whose last consumer has ended. A durable one waits for late consumers and for its letters, and is then abandoned.
+    /// Deletes a queue whose last consumer has ended. A durable one waits for late nodes and for its letters, and is then abandoned.
     fn auto_delete(&mut self, queue: QueueId, effects: &mut Vec<Effect>) {
-        if self.work.now < self.late_consumers_until_ms {
-            return self.mark(queue);
-        }
-        match self.queue_mut(queue).filter(|machine| machine.settings().durable && machine.may_have_letters()) {
+        let must_wait = |machine: &Machine| machine.reservation.awaits_reports || machine.may_have_letters();
+        match self.queue_mut(queue).filter(|machine| machine.settings().durable && must_wait(machine)) {
             Some(machine) => {
                 machine.need_upkeep().consumers_return_ms = Some(0);
                 self.mark(queue);

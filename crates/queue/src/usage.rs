@@ -34,9 +34,10 @@ impl Machine {
             return;
         }
         let was_consumed = upkeep.used_until_ms == Journal::IN_USE;
-        // An auto-delete queue remembers that it has had a consumer.
+        // An auto-delete queue remembers that it has had a consumer. Any queue may still have one on a late node.
+        let stays_consumed = was_consumed && (auto_delete || self.reservation.awaits_reports);
         let is_tracked = expires_ms.is_some() || auto_delete;
-        let is_consumed = (is_tracked && self.consumers.len() > 0) || (was_consumed && auto_delete);
+        let is_consumed = (is_tracked && self.consumers.len() > 0) || stays_consumed;
         let is_record_outdated = match expires_ms {
             Some(_) => now > upkeep.used_until_ms,
             // Uses are no longer logged. A new leader must not apply a later expiry policy to the old time.
@@ -85,7 +86,8 @@ impl Machine {
 
     /// When the queue is deleted unless it is used before. It outlives its dead letters.
     pub(crate) fn abandoned_at(&self) -> Option<u64> {
-        let upkeep = self.upkeep.as_ref().filter(|_| self.consumers.len() == 0 && !self.may_have_letters())?;
+        let is_unused = self.consumers.len() == 0 && !self.reservation.awaits_reports;
+        let upkeep = self.upkeep.as_ref().filter(|_| is_unused && !self.may_have_letters())?;
         let expires_ms = self.settings.rule(|limits| limits.expires_ms);
         // The last consumer of this auto-delete queue ended under another leader.
         let is_left_over = self.settings.auto_delete && upkeep.used_until_ms == Journal::IN_USE;
@@ -115,24 +117,6 @@ mod tests {
             machine.reset(settings.clone());
             machine.begin((300, 300), 0, false, FailoverTimeouts::DEFAULT);
             assert_eq!(machine.abandoned_at().is_none(), is_kept);
-        }
-    }
-
-    #[test]
-    fn a_short_expiry_waits_for_the_consumers_of_an_earlier_leader() {
-        for auto_delete in [false, true] {
-            let limits = QueueLimits { expires_ms: Some(1000), ..QueueLimits::default() };
-            let settings = Settings { durable: true, auto_delete, limits: Some(limits.into()), ..Settings::default() };
-            let mut machine = Machine::new(QueueId(1), settings.clone());
-            machine.note_use(Journal::IN_USE);
-            for now in [10_000, 10_500] {
-                machine.reset(settings.clone());
-                machine.begin((now, now), 0, false, FailoverTimeouts::DEFAULT);
-                assert_eq!(machine.abandoned_at(), Some(now + FailoverTimeouts::DEFAULT.consumers_return_ms));
-            }
-            // The expiry applies as usual after a consumer was reported and has ended.
-            machine.used(11_000);
-            assert_eq!(machine.abandoned_at(), Some(12_000));
         }
     }
 

@@ -655,3 +655,20 @@ fn picking_under_a_limit_in_bytes_reads_each_chunk_once_and_caches_nothing() {
     assert_eq!((leader.host.reads, leader.shard.cached_bodies()), (100, 0));
     assert_eq!((leader.figures().counts.unacked, leader.figures().ready_bytes), (500, 500 * 8));
 }
+
+#[test]
+fn limits_remove_no_message_that_a_late_node_may_hold() {
+    let length = QueueLimits { max_length: Some(5), overflow: Overflow::DropHead, ..QueueLimits::default() };
+    let ttl = QueueLimits { message_ttl_ms: Some(1), ..QueueLimits::default() };
+    for (limits, remaining) in [(length, 5), (ttl, 0)] {
+        let mut leader = Leader::with_reservations(limits, Host::default(), 25, 5);
+        leader.shard.note_handed_out(QUEUE, Sequence(20));
+        leader.shard.await_reports();
+        leader.shard.begin(leader.now, 1, false);
+        leader.finish();
+        assert_eq!(leader.shard.queue(QUEUE).unwrap().counts().ready, 25);
+        leader.shard.end_reports();
+        leader.finish();
+        assert_eq!(leader.shard.queue(QUEUE).unwrap().counts().ready, remaining);
+    }
+}

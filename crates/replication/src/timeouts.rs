@@ -11,9 +11,6 @@ const SILENCE: Duration = Duration::from_secs(5);
 /// Forwarders learn of a new leader at about the same time as the leader itself.
 const FORWARDER_HELLO: Duration = Duration::from_millis(300);
 
-// A queue must wait for its consumers until their node has returned or is considered dead.
-const _: () = assert!(FailoverTimeouts::DEFAULT.consumers_return_ms as u128 > SILENCE.as_millis());
-
 /// The timeouts for one election timeout.
 #[derive(Clone, Copy, Debug)]
 pub struct Timeouts {
@@ -40,6 +37,11 @@ impl Timeouts {
     /// A new shard leader waits at most this long for the connected nodes to report their consumers.
     pub fn forwarder_hello(self) -> Duration {
         self.scale(FORWARDER_HELLO)
+    }
+
+    /// Its queues wait at most this long for a late report. A node that was silent at the election is considered dead by then.
+    pub fn late_report(self) -> Duration {
+        self.silence() + self.node_dead(false)
     }
 
     /// The timeouts that queues apply after a leader change.

@@ -126,6 +126,14 @@ impl Environment for NodeEnvironment<'_> {
         record.map_or(0, |record| record.consumer_disconnected_timeout_ms(default_ms))
     }
 
+    fn may_have_clients(&self, node: MemberId) -> bool {
+        let peers = self.context.peers();
+        // For a connected node, `has_ended` compares incarnations. The node can reconnect during that call, so it is checked again.
+        let is_up = || peers.connected().contains(&node);
+        let any_incarnation = metadata::OwnerNode { run: 0, member: node.raw() };
+        !peers.is_standby(node) && (is_up() || !peers.has_ended(any_incarnation) || is_up())
+    }
+
     fn has_record(&self, queue: QueueId) -> bool {
         self.context.directory().vhost_of(queue).is_some()
     }

@@ -48,6 +48,7 @@ pub(crate) struct FakeNode {
     pub(crate) is_lease_expired: Cell<bool>,
     pub(crate) is_log_full: Cell<bool>,
     pub(crate) has_older_peer: Cell<bool>,
+    pub(crate) dead_node: Cell<Option<MemberId>>,
     pub(crate) disconnected_timeout_ms: Cell<u64>,
     pub(crate) requests: RefCell<Vec<Request>>,
     /// The dispatched effects other than replies.
@@ -137,6 +138,10 @@ impl Environment for &FakeNode {
 
     fn consumer_disconnected_timeout_ms(&self, _: QueueId) -> u64 {
         self.disconnected_timeout_ms.get()
+    }
+
+    fn may_have_clients(&self, node: MemberId) -> bool {
+        self.dead_node.get() != Some(node)
     }
 
     fn has_record(&self, _: QueueId) -> bool {

@@ -193,17 +193,40 @@ impl Shard {
             Op::Get { queue, holder, .. } => {
                 !admission.may_get(holder.connection) || self.get_must_wait(queue, admission, effects)
             }
-            Op::Delete { queue, if_unused: true, .. } if self.may_have_only_late_consumers(queue) => true,
+            _ if self.depends_on_reports(op) => true,
             Op::Delete { queue, token: Some(_), .. } => self.deletion_must_wait(queue, admission, effects),
             Op::Count { queue, .. } => self.count_must_wait(queue, admission, effects),
             _ => false,
         }
     }
 
-    /// Whether the queue has no known consumer, while a node that has not reported may have one.
-    fn may_have_only_late_consumers(&self, queue: QueueId) -> bool {
-        self.work.now < self.late_consumers_until_ms
-            && self.queue(queue).is_some_and(|machine| machine.counts().consumers == 0)
+    /// Whether a late node's report can change what this op deletes or cancels.
+    fn depends_on_reports(&self, op: &Op) -> bool {
+        let late = |queue| self.queue(queue).filter(|machine| machine.reservation.awaits_reports);
+        match *op {
+            Op::Purge { queue, .. } => late(queue).is_some_and(Machine::may_have_late_holders),
+            Op::Attach { queue, spec, .. } if spec.exclusive => late(queue).is_some_and(|it| it.consumers.len() == 0),
+            // Expired messages are dead-lettered before the deletion, and their expiry is suspended.
+            Op::Delete { queue, if_unused, token: Some(_), .. } => late(queue).is_some_and(|it| {
+                (if_unused && it.consumers.len() == 0) || (it.settings.dead_letters() && it.may_have_late_holders())
+            }),
+            _ => false,
+        }
+    }
+
+    /// Some nodes have not reported their consumers and unacknowledged messages to this new leader. Until [`Self::end_reports`], no
+    /// queue is deleted as unused, and no purge or limit removes messages that they may hold. It must precede [`Self::begin`].
+    pub fn await_reports(&mut self) {
+        self.queues.values_mut().for_each(|entry| entry.machine.reservation.awaits_reports = true);
+    }
+
+    /// Every node has reported or is considered dead.
+    pub fn end_reports(&mut self) {
+        for (&queue, entry) in &mut self.queues {
+            if entry.machine.end_reports(self.work.latest(), self.failover_timeouts) {
+                entry.mark_dirty(queue, &mut self.dirty);
+            }
+        }
     }
 
     /// If a queue can hold ready messages back, its count does not show whether a delivery is about to follow. The count therefore

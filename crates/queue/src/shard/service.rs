@@ -147,8 +147,7 @@ impl Shard {
         if self.has_unfinished_work() || self.lag.has_caught_up {
             return Some(self.work.now);
         }
-        let late_consumers = Some(self.late_consumers_until_ms).filter(|&until_ms| until_ms > self.work.now);
-        self.timers.first().map(|&(deadline, _)| deadline).into_iter().chain(late_consumers).min()
+        self.timers.first().map(|&(deadline, _)| deadline)
     }
 
     /// Serves the queues that have work.

@@ -12,6 +12,7 @@ pub(crate) mod entry_builder;
 mod filters;
 mod proposals;
 mod replies;
+mod reports;
 mod requests;
 pub(crate) mod serve;
 mod settlements;
@@ -32,6 +33,7 @@ use self::batches::OpenBatches;
 use self::disconnected::DisconnectedNodes;
 use self::proposals::Proposals;
 use self::replies::WithheldReplies;
+use self::reports::Reports;
 use self::settlements::Settlements;
 use crate::connections::ShardConnections;
 use crate::forwarder::{Forwarder, Transport};
@@ -68,6 +70,8 @@ pub(crate) trait Environment: SettingsSource + Transport {
     fn delivers_before_sync(&self) -> bool;
     /// How long the consumers of a dead node keep the messages of this queue.
     fn consumer_disconnected_timeout_ms(&self, queue: QueueId) -> u64;
+    /// Whether another node can have clients: it is not a standby, and is not considered dead.
+    fn may_have_clients(&self, node: MemberId) -> bool;
     /// Whether the metadata has a record of this queue.
     fn has_record(&self, queue: QueueId) -> bool;
     /// Whether the metadata has applied the declaration of this queue. The queue may have been deleted since.
@@ -102,6 +106,9 @@ pub(crate) struct Election {
     /// The connected nodes, and how long the leader waits for their reports.
     pub(crate) forwarders: BTreeSet<MemberId>,
     pub(crate) hello_timeout_ms: u64,
+    /// The other members, and how long the queues wait for the report of any node.
+    pub(crate) members: BTreeSet<MemberId>,
+    pub(crate) late_timeout_ms: u64,
     pub(crate) timeouts: FailoverTimeouts,
     /// This node has known no earlier leader since it started.
     pub(crate) is_first: bool,
@@ -114,10 +121,7 @@ pub(crate) struct Election {
 pub(crate) struct Leader {
     /// The Raft term in which this node was elected.
     term: u64,
-    /// The connected nodes that have not reported their consumers. No client is served until it is empty.
-    awaited: BTreeSet<MemberId>,
-    /// When `awaited` is cleared.
-    awaited_until_ms: u64,
+    reports: Reports,
     disconnected: DisconnectedNodes,
     /// This node's own batches from this number on have not been served in this term.
     next_own: u64,
@@ -149,10 +153,16 @@ impl Leader {
         cx.queues.set_failover_timeouts(election.timeouts);
         cx.queues.keep_ended();
         cx.queues.set_term(election.term);
+        let started_ms = time_ms().0;
         let mut leader = Self {
             term: election.term,
-            awaited: election.forwarders,
-            awaited_until_ms: time_ms().0 + election.hello_timeout_ms,
+            reports: Reports {
+                late: &election.members | &election.forwarders,
+                late_until_ms: started_ms + election.late_timeout_ms,
+                awaited: election.forwarders,
+                awaited_until_ms: started_ms + election.hello_timeout_ms,
+                due_at_ms: Some(started_ms),
+            },
             settings: SettingsGate::for_new_leader(),
             results: cx.applied.results.clone(),
             ..Self::default()
@@ -182,6 +192,7 @@ impl Leader {
         cx.queues.end_deleted(cx.effects);
         let (now_ms, latest_ms) = time_ms();
         cx.queues.set_time((now_ms, latest_ms));
+        cx.queues.await_reports();
         cx.queues.begin(now_ms, latest_ms.saturating_sub(election.uptime_ms), election.is_first);
         for holding in cx.forwarder.stop_forwarding(cx.connections, &cx.env) {
             if !cx.queues.adopt(&holding) && holding.spec.is_some() {
@@ -206,18 +217,17 @@ impl Leader {
 
     /// When the leader needs a turn even without input.
     pub(crate) fn next_timer(&self, queues: &Shard) -> Option<u64> {
-        let hello = (!self.awaited.is_empty()).then_some(self.awaited_until_ms);
         let entry = self.is_entry_due().then_some(0);
         let requeue = self.disconnected.due_at_ms();
-        [queues.next_timer(), entry, hello, requeue, self.retry_at_ms, self.settlements.due_at_ms()]
+        [queues.next_timer(), entry, self.reports.due_at_ms, requeue, self.retry_at_ms, self.settlements.due_at_ms()]
             .into_iter()
             .flatten()
             .min()
     }
 
-    /// Whether the leader knows all consumers and the current settings, and no other node can be leading.
+    /// Whether the leader has waited for the consumers, knows the current settings, and no other node can be leading.
     pub(crate) fn may_serve(&self, env: &impl Environment) -> bool {
-        self.awaited.is_empty() && !self.settings.is_closed() && env.has_lease()
+        self.reports.awaited.is_empty() && !self.settings.is_closed() && env.has_lease()
     }
 
     /// Whether at most `limit` batches wait for a commit, and they only publish and settle.
@@ -234,9 +244,8 @@ impl Leader {
 
     /// Serves the waiting batches, delivers, and closes the entry if it is due. [`Self::propose`] must follow.
     pub(crate) fn end_turn(&mut self, now_ms: u64, cx: &mut Context<'_, impl Environment>) {
-        if self.awaited_until_ms <= now_ms && !self.awaited.is_empty() {
-            self.awaited.clear();
-            cx.queues.expect_late_consumers();
+        if self.reports.expire(now_ms, &cx.env) {
+            cx.queues.end_reports();
         }
         if self.disconnected.due_at_ms().is_some() {
             self.disconnected.expire(now_ms, &mut self.settings, cx);

@@ -49,7 +49,7 @@ impl Leader {
                 // Another leader may have served the session's requests since. The forwarder begins a new session for this term.
                 return;
             }
-            self.stop_awaiting(from);
+            self.reports.received(from);
             // Earlier effects belong to the previous session.
             self.dispatch(cx);
             self.disconnected.reconnect(from, cx.connections);
@@ -66,9 +66,9 @@ impl Leader {
         self.serve(Some(from), BatchId { incarnation, number: batch.number }, Arc::new(batch), is_repeated, cx);
     }
 
-    /// A node has reported its consumers, or has disconnected.
+    /// A node has disconnected. Clients no longer wait for its report, but it stays late.
     pub(crate) fn stop_awaiting(&mut self, node: MemberId) {
-        self.awaited.remove(&node);
+        self.reports.awaited.remove(&node);
     }
 
     /// Whether an input may be handled now. Only the start and the end of a session overtake deferred requests.

@@ -20,6 +20,8 @@ struct Fixture {
     effects: Vec<Effect>,
     deferred: Vec<LeaderInput>,
     settings: Settings,
+    /// The nodes that do not report to the next leader.
+    late: BTreeSet<MemberId>,
     uncommitted: Vec<(Proposed, Bytes)>,
     last_index: Index,
     session: u64,
@@ -38,6 +40,7 @@ impl Fixture {
             effects: Vec::new(),
             deferred: Vec::new(),
             settings: Settings { limits: limits.map(Box::new), ..follower_settings() },
+            late: BTreeSet::new(),
             uncommitted: Vec::new(),
             last_index: Index(0),
             session: 0,
@@ -66,6 +69,8 @@ impl Fixture {
             metadata_index: 0,
             forwarders: [member(2)].into(),
             hello_timeout_ms: 300,
+            members: self.late.clone(),
+            late_timeout_ms: 10_000,
             timeouts: FailoverTimeouts::DEFAULT,
             is_first: false,
             uptime_ms: 0,
@@ -394,24 +399,6 @@ fn rule_16_a_reelected_leader_logs_a_creation_that_was_not_committed() {
 }
 
 #[test]
-fn an_auto_delete_queue_outlives_its_last_known_consumer_if_a_node_has_not_reported() {
-    for is_late in [false, true] {
-        let mut it = Fixture::new(None);
-        it.settings.auto_delete = true;
-        it.fail_over();
-        it.leader.awaited.extend(is_late.then(|| member(3)));
-        it.now_ms = it.leader.awaited_until_ms;
-        it.turn();
-        let detach = Op::Detach { queue: QUEUE, consumer: CONSUMER, requeue: true, is_bulk_close: false, token: None };
-        it.send(1, [consume(), detach]);
-        assert_eq!(it.queues.queue(QUEUE).is_some(), is_late);
-        it.queues.set_now(60_000);
-        it.turn();
-        assert!(it.queues.queue(QUEUE).is_none());
-    }
-}
-
-#[test]
 fn a_declaration_cancels_a_postponed_auto_delete() {
     for is_declared in [false, true] {
         let mut it = Fixture::new(None);
@@ -429,25 +416,71 @@ fn a_declaration_cancels_a_postponed_auto_delete() {
     }
 }
 
+/// The leader has changed, and node 3 is late. Its consumer holds the first of two messages.
+fn with_late_node(configure: impl FnOnce(&mut Settings)) -> Fixture {
+    let mut it = Fixture::new(None);
+    it.send(1, [publish(1), publish(2)]);
+    it.commit();
+    it.queues.note_handed_out(QUEUE, queue::Sequence(1));
+    configure(&mut it.settings);
+    it.late.insert(member(3));
+    it.fail_over();
+    it
+}
+
+fn report_late_consumer(it: &mut Fixture) -> Vec<Event> {
+    let consumer = queue::ConsumerId { connection: CONNECTION + 1, local: 1 };
+    let spec = Some(queue::ConsumerSpec { prefetch: 1, ..queue::ConsumerSpec::default() });
+    let held = queue::Intervals::one(queue::Sequence(0));
+    let holdings = vec![queue::Holding { queue: QUEUE, consumer, spec, arrival: 0, held }];
+    let request = Request::Hello { run: 3, term: None, holdings, credits: Vec::new() };
+    let (leader, mut cx) = it.split();
+    leader.receive(LeaderInput::Forwarded { from: member(3), session: 99, request }, &mut cx);
+    it.turn()
+}
+
 #[test]
-fn a_deletion_if_unused_waits_for_a_node_that_has_not_reported() {
-    for has_consumer in [false, true] {
-        let mut it = Fixture::new(None);
-        it.leader.awaited.insert(member(3));
-        it.now_ms = it.leader.awaited_until_ms;
+fn rule_17_a_request_waits_for_a_late_report() {
+    let (queue, token) = (QUEUE, Some(TOKEN));
+    let spec = queue::ConsumerSpec { exclusive: true, ..queue::ConsumerSpec::default() };
+    let delete = Op::Delete { queue, if_unused: true, if_empty: false, token };
+    for op in [delete, Op::Attach { queue, consumer: CONSUMER, spec, token }] {
+        let mut it = with_late_node(|_| {});
+        assert_events!(it.send(2, [op]), []);
+        assert_events!(report_late_consumer(&mut it), [Event::Reply { reply: Reply::InUse, .. }, _]);
+    }
+}
+
+#[test]
+fn rule_17_the_wait_ends_with_the_report_the_death_of_the_node_or_the_timeout() {
+    let ends: [(fn(&mut Fixture), u64); 3] = [
+        (|it| drop(report_late_consumer(it)), 1),
+        (|it| it.node.dead_node.set(Some(member(3))), 0),
+        (|it| it.now_ms += 10_000, 0),
+    ];
+    for (end, spared) in ends {
+        let mut it = with_late_node(|_| {});
+        it.send(2, [Op::Purge { queue: QUEUE, token: Some(TOKEN) }]);
+        assert_events!(it.commit(), []);
+        end(&mut it);
         it.turn();
-        let delete = Op::Delete { queue: QUEUE, if_unused: true, if_empty: false, token: Some(TOKEN) };
-        assert_events!(it.send(1, [delete]), []);
-        assert!(it.queues.queue(QUEUE).is_some());
-        if has_consumer {
-            let spec = Some(queue::ConsumerSpec::default());
-            let consumer = queue::ConsumerId { connection: CONNECTION + 1, local: 1 };
-            it.queues.adopt(&queue::Holding { queue: QUEUE, consumer, spec, arrival: 0, held: Default::default() });
-            assert_events!(it.turn(), [Event::Reply { reply: Reply::InUse, .. }, Event::BatchDone { .. }]);
-        } else {
-            it.queues.set_now(it.queues.next_timer().expect("the wait has a timeout"));
-            it.turn();
-        }
-        assert_eq!(it.queues.queue(QUEUE).is_some(), has_consumer);
+        assert_events!(it.commit(), [Event::Reply { reply: Reply::Purged(_), .. }, _]);
+        assert_eq!(it.logged_messages(), spared);
+    }
+}
+
+#[test]
+fn rule_17_a_queue_is_not_unused_while_a_node_is_late() {
+    let expiry = QueueLimits { expires_ms: Some(1000), ..QueueLimits::default() };
+    for (auto_delete, limits) in [(true, None), (false, Some(expiry))] {
+        let mut it = with_late_node(|it| (it.auto_delete, it.limits) = (auto_delete, limits.map(Box::new)));
+        let detach = Op::Detach { queue: QUEUE, consumer: CONSUMER, requeue: true, is_bulk_close: false, token: None };
+        it.send(2, if auto_delete { vec![consume(), detach] } else { Vec::new() });
+        it.queues.set_now(9000);
+        it.turn();
+        report_late_consumer(&mut it);
+        it.commit();
+        let counts = it.queues.queue(QUEUE).expect("it has a consumer").counts();
+        assert_eq!((counts.ready, counts.unacked), (1, 1));
     }
 }

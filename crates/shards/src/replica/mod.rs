@@ -350,6 +350,8 @@ impl Replica {
             metadata_index,
             forwarders: peers.connected_without_standbys().into_iter().collect(),
             hello_timeout_ms: u64::try_from(peers.timeouts().forwarder_hello().as_millis()).unwrap_or(0),
+            members: peers.members().into_iter().filter(|member| *member != peers.me()).collect(),
+            late_timeout_ms: u64::try_from(peers.timeouts().late_report().as_millis()).unwrap_or(0),
             timeouts: peers.timeouts().of_queues(),
             is_first: !std::mem::replace(&mut clients.has_had_leader, true),
             uptime_ms: clock::monotonic_ms().saturating_sub(self.opened_ms),

@@ -6,7 +6,7 @@ use amqp::FieldTable;
 use cluster::{ConfigurationChange, MemberChange};
 use durable::METADATA;
 use durable::moving::{Files, Guard};
-use inboxes::{Event, LeaderInput, MetadataInput, ReplicaInput, Request, ShardInput};
+use inboxes::{ClientInput, Event, LeaderInput, MetadataInput, ReplicaInput, Request, ShardInput};
 use metadata::{Change, ClusterOp, DeclareQueue};
 use queue::{Batch, Op, Outcome, QueueId, Targets};
 use runtime::simulated;
@@ -264,4 +264,23 @@ fn restored_chunks_that_a_stream_rejects_are_not_confirmed_by_the_next_leader() 
         });
         assert!(matches!(events[0], Event::Rejected { .. }), "after {partition_after_ms} ms: {events:?}");
     }
+}
+
+/// The node of the consumer is paused for longer than a new leader delays its clients, but is not considered dead.
+#[test]
+fn a_purge_spares_the_unacknowledged_messages_of_a_late_node() {
+    const PAUSE_MS: u64 = 1000;
+    let (mut scenario, queue) = Scenario::with_one_queue(0);
+    let [leader, next, late] = scenario.roles(queue);
+    scenario.fill(leader, queue, 100);
+    // Its prefetch is 50.
+    scenario.consumer(late, queue);
+    scenario.pass(200);
+    scenario.world.hosts[late].paused_until = scenario.world.now + PAUSE_MS;
+    scenario.move_leader(group_of(queue), next);
+    let purge = ClientInput::Ops(vec![Op::Purge { queue: queue.id, token: None }]);
+    let process = scenario.world.process(next).expect("all nodes are running");
+    process.within(|it| it.node.shards().mailbox(queue.shard).send(ShardInput::Client(purge)));
+    scenario.pass(2 * PAUSE_MS);
+    assert_eq!(scenario.compare_replicas().queues[&queue.id].messages.len(), 50);
 }
