@@ -31,8 +31,8 @@ impl Machine {
     pub(crate) fn reset(&mut self, settings: Settings) {
         let old = std::mem::replace(self, Self::new(self.id, settings));
         self.note_handed_out(old.handed_out_up_to());
-        if old.used_until_ms() > 0 {
-            self.note_use(old.used_until_ms());
+        if let Some(upkeep) = old.upkeep.as_ref().filter(|upkeep| upkeep.committed_until_ms > 0) {
+            self.note_use(upkeep.committed_until_ms);
         }
         (self.next, self.locations, self.returns) = (old.next, old.locations, old.returns);
         self.returns.forget_unlogged();

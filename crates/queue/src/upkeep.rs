@@ -20,6 +20,8 @@ pub(crate) struct Upkeep {
     pub(crate) used_at: u64,
     /// Until when the log counts the queue as used; 0 if it has no such record.
     pub(crate) used_until_ms: u64,
+    /// The same without the leader's uncommitted records.
+    pub(crate) committed_until_ms: u64,
     /// [`FailoverTimeouts::consumers_return_ms`](crate::FailoverTimeouts::consumers_return_ms) at the last leader change.
     pub(crate) consumers_return_ms: Option<u64>,
     /// Has an element for each slot in the state `Delayed`.

@@ -50,7 +50,9 @@ impl Machine {
     }
 
     pub(crate) fn log_use(&mut self, until_ms: u64) {
-        self.note_use(until_ms);
+        if self.used_until_ms() != Journal::DELETED {
+            self.need_upkeep().used_until_ms = until_ms;
+        }
         self.journal.used_until_ms = Some(until_ms);
     }
 
@@ -63,7 +65,8 @@ impl Machine {
     /// Applies a logged use.
     pub fn note_use(&mut self, until_ms: u64) {
         if self.used_until_ms() != Journal::DELETED {
-            self.need_upkeep().used_until_ms = until_ms;
+            let upkeep = self.need_upkeep();
+            (upkeep.used_until_ms, upkeep.committed_until_ms) = (until_ms, until_ms);
         }
     }
 
@@ -114,6 +117,8 @@ mod tests {
             }
             machine.detach(first_to_end, true);
             machine.used(200);
+            let until_ms = machine.take_journal().used_until_ms.expect("the queue has had a consumer");
+            machine.note_use(until_ms);
             machine.reset(settings.clone());
             machine.begin((300, 300), 0, false, FailoverTimeouts::DEFAULT);
             assert_eq!(machine.abandoned_at().is_none(), is_kept);

@@ -373,12 +373,21 @@ impl Shard {
         }
     }
 
-    /// The deletion of a queue is committed. The queue stays in the log until its record is removed from the metadata.
-    pub fn note_deleted(&mut self, queue: QueueId) {
+    /// Applies a committed use or deletion. A deleted queue stays in the log until its record is removed from the metadata. A leader
+    /// keeps its own later uses.
+    pub fn commit_use(&mut self, queue: QueueId, until_ms: u64, is_leader: bool) {
         let ended = self.ended.as_mut().and_then(|ended| ended.get_mut(&queue));
-        if let Some(machine) = self.queues.get_mut(&queue).map(|entry| &mut entry.machine).or(ended) {
-            machine.note_use(Journal::DELETED);
+        let Some(machine) = self.queues.get_mut(&queue).map(|entry| &mut entry.machine).or(ended) else { return };
+        let own_ms = machine.used_until_ms();
+        machine.note_use(until_ms);
+        if is_leader && until_ms != Journal::DELETED {
+            machine.need_upkeep().used_until_ms = own_ms;
         }
+    }
+
+    /// Ends a queue whose record is no longer in the metadata. [`Self::keep_ended`] keeps it until its drop is committed.
+    pub fn end_queue(&mut self, queue: QueueId) {
+        self.drop_queue(queue, &mut Vec::new());
     }
 
     /// Ends the queues whose deletion an earlier leader has committed.

@@ -171,7 +171,7 @@ impl Leader {
             |queue: &QueueId| !records.contains_key(queue) && metadata::index_of(*queue) <= election.metadata_index;
         for queue in cx.queues.queues().map(|(queue, _)| queue).filter(is_deleted).collect::<Vec<_>>() {
             tracing::debug!(?queue, "deleting a queue that is no longer in the metadata");
-            cx.queues.drop_logged(queue);
+            cx.queues.end_queue(queue);
             leader.proposals.entry.urgent_ops(&cx.env).drop_queue(queue);
         }
         for (queue, settings) in records {

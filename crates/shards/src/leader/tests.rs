@@ -156,6 +156,7 @@ impl Fixture {
                     }
                     LogOp::Result { batch, result } => self.applied.results.record(batch, result),
                     LogOp::Remove { queue, sequences } => cx.queues.remove(queue, &sequences),
+                    LogOp::Used { queue, until_ms } => cx.queues.commit_use(queue, until_ms, true),
                     _ => {}
                 }
             }
@@ -163,6 +164,10 @@ impl Fixture {
             leader.applied(proposed, &mut cx);
         }
         self.turn()
+    }
+
+    fn has_proposed(&self, is_wanted: impl Fn(&LogOp) -> bool) -> bool {
+        self.uncommitted.iter().flat_map(|(_, payload)| entry::decode(payload).unwrap().ops).any(|op| is_wanted(&op))
     }
 
     /// The messages that the next leader would have.
@@ -388,14 +393,34 @@ fn a_dead_nodes_consumer_ends_after_the_timeout_or_when_its_node_no_longer_repor
 fn rule_16_a_reelected_leader_logs_a_creation_that_was_not_committed() {
     let mut it = Fixture::new(None);
     let queue = QueueId(QUEUE.0 + (1 << 20));
-    let is_proposed = |it: &Fixture| {
-        let mut ops = it.uncommitted.iter().flat_map(|(_, payload)| entry::decode(payload).unwrap().ops);
-        ops.any(|op| matches!(op, LogOp::Create { queue: created } if created == queue))
-    };
+    let is_creation = |op: &LogOp| matches!(op, LogOp::Create { queue: created } if *created == queue);
     it.send(1, [Op::Create { queue, settings: follower_settings() }]);
-    assert!(is_proposed(&it));
+    assert!(it.has_proposed(is_creation));
     it.begin_term();
-    assert!(is_proposed(&it));
+    assert!(it.has_proposed(is_creation));
+}
+
+#[test]
+fn rule_18_a_reelected_leader_logs_a_drop_that_was_not_committed() {
+    let (mut it, queue) = (Fixture::new(None), QueueId(0));
+    // The metadata has no record of it.
+    it.queues.restore(queue, Machine::new(queue, follower_settings()));
+    for _ in 0..2 {
+        it.begin_term();
+        assert!(it.has_proposed(|op| matches!(op, LogOp::Drop { queue: dropped } if *dropped == queue)));
+    }
+}
+
+#[test]
+fn rule_18_a_reelected_leader_logs_a_first_consumer_that_was_not_committed() {
+    let mut it = Fixture::new(None);
+    it.settings.auto_delete = true;
+    for _ in 0..2 {
+        it.fail_over();
+        it.send(1, [consume()]);
+        it.turn();
+        assert!(it.has_proposed(|op| matches!(op, LogOp::Used { until_ms: queue::Journal::IN_USE, .. })));
+    }
 }
 
 #[test]
@@ -405,6 +430,7 @@ fn a_declaration_cancels_a_postponed_auto_delete() {
         it.settings.auto_delete = true;
         it.fail_over();
         it.send(1, [consume()]);
+        it.turn();
         it.commit();
         // The next leader learns of no consumer.
         it.fail_over();

@@ -82,8 +82,8 @@ impl Replica {
                 }
                 LogOp::Result { batch, result } => self.state.runs.results.record(batch, result),
                 LogOp::Remove { queue, sequences } => self.state.queues.remove(queue, &sequences),
-                // The leader counted these when they happened.
-                LogOp::Returned { queue, returned } if !leads => {
+                // The leader counted these when they happened, and keeps the counts after it steps down.
+                LogOp::Returned { queue, returned } if !leads && self.led_in != Some(committed.term.0) => {
                     if let Some(machine) = self.state.queues.queue_mut(queue) {
                         machine.note_return(&returned);
                     }
@@ -98,18 +98,15 @@ impl Replica {
                         machine.note_leaving(reason, &sequences);
                     }
                 }
-                LogOp::Used { queue, until_ms: Journal::DELETED } => {
-                    self.state.queues.note_deleted(queue);
-                    // Every replica asks, because the leader may fail before its request arrives.
-                    self.state.context.forget_queue(queue);
-                }
-                LogOp::Used { queue, until_ms } if !leads => {
-                    if let Some(machine) = self.state.queues.queue_mut(queue) {
-                        machine.note_use(until_ms);
+                LogOp::Used { queue, until_ms } => {
+                    self.state.queues.commit_use(queue, until_ms, leads);
+                    if until_ms == Journal::DELETED {
+                        // Every replica asks, because the leader may fail before its request arrives.
+                        self.state.context.forget_queue(queue);
                     }
                 }
                 LogOp::Delivered { queue, up_to } => self.state.queues.note_handed_out(queue, up_to),
-                LogOp::Returned { .. } | LogOp::Annotated { .. } | LogOp::Leaving { .. } | LogOp::Used { .. } => {}
+                LogOp::Returned { .. } | LogOp::Annotated { .. } | LogOp::Leaving { .. } => {}
                 LogOp::Create { queue } => {
                     // The leader may have deleted the queue before its creation was committed.
                     if self.state.queues.queue(queue).is_none() && !self.state.queues.is_ended(queue) {

@@ -34,6 +34,8 @@ pub(crate) struct Replica {
     elected_in: Option<u64>,
     /// The delivery lease of that term. A follower's is never valid.
     lease: LeaseTerm,
+    /// The last term in which this node led. The queues already count the returns in its entries. A received snapshot clears it.
+    led_in: Option<u64>,
     /// The monotonic time at which this replica opened.
     opened_ms: u64,
     /// The requests of forwarders that wait until this node may serve them. None has arrived before the current term.
@@ -68,6 +70,7 @@ impl Replica {
             leader: None,
             elected_in: None,
             lease: LeaseTerm::default(),
+            led_in: None,
             opened_ms: clock::monotonic_ms(),
             deferred: Vec::new(),
             effects: Vec::new(),
@@ -319,6 +322,7 @@ impl Replica {
             }
             GroupEvent::SnapshotInstalled { index, .. } => {
                 self.step_down(clients);
+                self.led_in = None;
                 self.captures.iter().filter_map(Weak::upgrade).for_each(|capture| capture.interrupt());
                 self.transfers.install(index, &mut self.state);
             }
@@ -340,6 +344,7 @@ impl Replica {
     fn lead_if_ready(&mut self, clients: &mut Clients) {
         let Some(term) = self.elected_in.take_if(|_| self.state.context.directory().knows_metadata()) else { return };
         self.step_down(clients);
+        self.led_in = Some(term);
         clients.drop_deliveries_of_earlier_epoch();
         self.state.invalidate_move();
         let (metadata_index, records) = self.state.context.queues_of_shard(self.state.id);
