@@ -35,6 +35,7 @@ struct Holder {
     host: usize,
     connection: u64,
     since: u64,
+    is_redelivered: bool,
 }
 
 /// What is known of a message in a queue.
@@ -146,24 +147,31 @@ impl Checker {
         let other = *queue.by_sequence.entry(sequence).or_insert(number);
         assert_eq!(other, number, "two messages have the place {sequence}");
         // The network can hold a delivery to a partitioned node while another node's client receives and settles the message.
-        let is_from_before_partition = now <= self.torn_at[host] + MAX_TRANSIT_MS
-            && message.seen_by.is_some_and(|last| last.host != host && last.since <= self.torn_at[host]);
+        // The next leader's redelivery can also overtake it after the partition has ended.
+        let torn_at = self.torn_at[host];
+        let is_overtaken = |last: Holder| last.since <= torn_at || (last.is_redelivered && !delivered.redelivered);
+        let is_from_before_partition = now <= torn_at + MAX_TRANSIT_MS
+            && message.seen_by.is_some_and(|last| last.host != host && is_overtaken(last));
+        // A delivery that the network has held counts from the partition.
+        let since = if is_from_before_partition && !delivered.redelivered { torn_at } else { now };
         assert!(
             !message.is_gone || is_from_before_partition,
             "{number} comes back though its end was confirmed: {delivered:?} {message:?}"
         );
         if let Some(holder) = message.holder {
             // A client of a node that was cut off may also be the one who hears late: of the leader that others have left.
-            let may_be = holder.since <= self.torn_at[holder.host] || holder.since <= self.torn_at[host];
+            let may_be =
+                holder.since <= self.torn_at[holder.host] || holder.since <= torn_at || is_from_before_partition;
             let is_displaced = message.can_be_displaced(holder.host, holder.since, self.leader_changed_at);
             assert!(may_be || is_displaced, "{number} is with two clients: {delivered:?} {message:?}");
             message.stale_hosts.push(holder.host);
         }
         if let Some(before) = message.seen_by.filter(|_| !delivered.redelivered) {
-            let may_be = before.since <= self.torn_at[before.host] || before.since <= self.torn_at[host];
+            let may_be =
+                before.since <= self.torn_at[before.host] || before.since <= torn_at || is_from_before_partition;
             assert!(may_be, "{number} comes again and does not say so: {delivered:?} {message:?}");
         }
-        message.holder = Some(Holder { host, connection, since: now });
+        message.holder = Some(Holder { host, connection, since, is_redelivered: delivered.redelivered });
         message.seen_by = message.holder;
         number
     }
