@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use amqp::{Properties, PropertiesBuilder};
-use inboxes::{ConnectionHandle, Event, ShardInput, ShardSlot};
+use inboxes::{ClientInput, ConnectionHandle, Event, ShardInput, ShardSlot};
 use metadata::Vhost;
 use queue::{FailedLetter, Intervals, Letter, Op, QueueId, Reason};
 use runtime::{Mailbox, clock};
@@ -197,7 +197,7 @@ impl DeadLetterPublisher {
             && let Some(due) = self.waiting.pop_front()
         {
             bytes += due.letter.message.len();
-            if !self.shards.has_queues_of(due.shard) {
+            if !self.shards.has_queues_of(due.shard) || self.is_of_earlier_epoch(&due) {
                 // Another node leads the queue by now, and has the letter, too.
                 continue;
             }
@@ -254,6 +254,11 @@ impl DeadLetterPublisher {
         if self.turns.end(batches, Vec::new()).is_some() {
             self.arrived(turn, &FxHashSet::default());
         }
+    }
+
+    /// Whether the letter's shard has been recovered since the letter left its queue.
+    fn is_of_earlier_epoch(&self, due: &PendingDeadLetter) -> bool {
+        self.shards.table().shard_id(due.shard).is_some_and(|shard| due.epoch < self.shards.membership().epoch(shard))
     }
 
     /// Stages a letter for those of its targets that are not skipped.
@@ -328,7 +333,7 @@ impl DeadLetterPublisher {
 
     /// Reports the results of letters to their queues. `refused` has the rejections of their turn.
     fn settle(&mut self, letters: Vec<Sent>, refused: &FxHashSet<u64>) {
-        let mut done: BTreeMap<(ShardSlot, QueueId), Intervals> = BTreeMap::new();
+        let mut done: BTreeMap<(ShardSlot, u64, QueueId), Intervals> = BTreeMap::new();
         let mut failed: BTreeMap<ShardSlot, Vec<FailedLetter>> = BTreeMap::new();
         let is_rejected = |name: u64| refused.contains(&name) || refused.contains(&(name & !REASON_UNKNOWN));
         for sent in letters {
@@ -352,14 +357,15 @@ impl DeadLetterPublisher {
                         "a queue was full or unreachable when a delayed message was due; dropped the message"
                     );
                 }
-                done.entry((due.shard, queue)).or_default().push(sequence);
+                done.entry((due.shard, due.epoch, queue)).or_default().push(sequence);
             }
         }
         for (shard, letters) in failed {
             self.shards.mailbox(shard).send(ShardInput::FailedLetters(letters));
         }
-        for ((shard, queue), sequences) in done {
-            self.shards.send_ops(shard, vec![Op::DeadLetterDone { queue, sequences }]);
+        for ((shard, epoch, queue), sequences) in done {
+            let ops = vec![Op::DeadLetterDone { queue, sequences }];
+            self.shards.mailbox(shard).send(ShardInput::Client(ClientInput::OpsOfEpoch(epoch, ops)));
         }
     }
 }

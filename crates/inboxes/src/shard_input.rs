@@ -47,6 +47,8 @@ pub enum ClientInput {
     Batch(Batch),
     /// Ops whose completion is not reported.
     Ops(Vec<Op>),
+    /// Like [`Self::Ops`], for ops that name messages of this epoch. They are dropped if the shard has been recovered since.
+    OpsOfEpoch(u64, Vec<Op>),
     /// Precedes the first batch of a connection.
     Register(Arc<ConnectionHandle>),
     /// Follows the last batch of a connection.

@@ -22,14 +22,12 @@ pub(crate) struct Clients {
     term: Term,
     /// The leader of that term, if it has announced itself. It overrides the local replica, which may have left the group.
     announced: Option<MemberId>,
-    /// The epoch in which the forwarder's deliveries were made.
-    epoch: u64,
 }
 
 impl Clients {
     pub(crate) fn new(slot: ShardSlot, incarnation: u64) -> Self {
         let (forwarder, connections) = (Forwarder::new(slot, incarnation), ShardConnections::new(Disk::Remote));
-        Self { forwarder, connections, has_had_leader: false, term: Term(0), announced: None, epoch: 0 }
+        Self { forwarder, connections, has_had_leader: false, term: Term(0), announced: None }
     }
 
     /// Leaders of earlier terms must not be used. Returns whether the term is new.
@@ -45,7 +43,7 @@ impl Clients {
     /// numbers to new messages, which a late acknowledgement would remove. A stream consumer would skip the reused offsets.
     pub(crate) fn drop_deliveries_of_earlier_epoch(&mut self) {
         let epoch = cluster::epoch_of(self.term);
-        if std::mem::replace(&mut self.epoch, epoch) != epoch {
+        if std::mem::replace(&mut self.connections.epoch, epoch) != epoch {
             for connection in self.forwarder.drop_deliveries() {
                 if let Some(handle) = self.connections.local_handle(connection) {
                     handle.is_closed_in_bulk.store(true, Ordering::Relaxed);

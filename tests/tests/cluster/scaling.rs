@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::http::{Http, WITH_API};
-use warrenmq_tests::methods::{ack, consume, queue_declare, table, text};
+use warrenmq_tests::methods::{ack, consume, queue_bind, queue_declare, reject, table, text};
 use warrenmq_tests::node::binary;
 use warrenmq_tests::power::skipped;
 use warrenmq_tests::{Node, Wire, With, eventually};
@@ -249,6 +249,57 @@ fn a_lost_shard_stays_local_and_its_former_replicas_are_fenced_after_its_recover
     await_placement(cluster.node(lost[0]), "abcde", 3);
     cluster.kill(survivor);
     assert_eq!(drain(cluster.node(lost[0]), queue), ["first", "third"]);
+}
+
+#[test]
+fn late_dead_letters_of_a_former_leader_remove_nothing_from_a_recovered_shard() {
+    let mut cluster = start(5, FACTOR_3);
+    await_placement(cluster.node(0), "abcde", 3);
+    let arguments = table([("x-dead-letter-exchange", text("amq.fanout"))]);
+    Wire::open(cluster.node(0)).call(queue_declare("source").with(|m| (m.durable, m.arguments) = (true, arguments)));
+    let (mut all, has_queue) = (Vec::new(), |shard: &Value| shard["queues"] == 1 && leader_of(shard).is_some());
+    eventually("a shard has the queue", || {
+        all = await_placement(cluster.node(0), "abcde", 3);
+        all.iter().any(has_queue)
+    });
+    let number = all.iter().position(has_queue).expect("a shard has the queue");
+    let leader = leader_of(&all[number]).expect("the shard has a leader");
+    let replicas: Vec<usize> = names(&all[number]["replicas"]).into_iter().map(number_of).collect();
+    let (followers, others): (Vec<usize>, Vec<usize>) =
+        (0..5).filter(|node| *node != leader).partition(|node| replicas.contains(node));
+    let [mut observer, _paused] = [("observed", others[0]), ("paused", others[1])].map(|(queue, node)| {
+        let mut client = Wire::open(cluster.node(node));
+        client.call(queue_declare(queue).with(|m| m.exclusive = true));
+        client.call(queue_bind(queue, "amq.fanout", ""));
+        client
+    });
+    // The survivor misses the first message, so the recovered queue reuses its sequence number.
+    cluster.stop(followers[0]);
+    let mut client = Wire::open(cluster.node(leader));
+    client.call(confirm::Select::default());
+    client.publish("", "source", "first").all_confirmed(1..=1);
+    let tag = client.get("source").expect("the message is confirmed").method.delivery_tag;
+    cluster.node(others[1]).freeze_while(|| {
+        client.send(reject(tag, false));
+        eventually("one target has the letter", || observer.ready("observed") > 0);
+        cluster.node(leader).signal(Signal::STOP);
+    });
+    cluster.kill(followers[1]);
+    cluster.start_one(followers[0]);
+    let recover_shard = ["recover_shard", &number.to_string(), "--accept-loss"];
+    eventually("the shard is recovered", || cluster.node(others[0]).ctl(&recover_shard).status.success());
+    let mut client = Wire::open(cluster.node(others[0]));
+    client.call(confirm::Select::default());
+    client.publish("", "source", "second").all_confirmed(1..=1);
+
+    cluster.node(leader).signal(Signal::CONT);
+    eventually("the former leader is ready", || cluster.node(leader).ctl(&["check_readiness"]).status.success());
+    // These messages follow the letter and its removal.
+    let mut client = Wire::open(cluster.node(leader));
+    client.call(confirm::Select::default());
+    client.publish("amq.fanout", "", "probe").all_confirmed(1..=1);
+    client.publish("", "source", "third").all_confirmed(2..=2);
+    assert_eq!(drain(cluster.node(others[0]), "source"), ["second", "third"]);
 }
 
 #[test]

@@ -38,6 +38,8 @@ pub(crate) struct ShardConnections {
     is_shared: bool,
     /// The thread that runs this turn also writes the resulting output to the sockets.
     pub(crate) is_inline: bool,
+    /// The shard's epoch in which the current deliveries and dead letters were made.
+    pub(crate) epoch: u64,
     /// Reports which nodes are stopping. Only a durable shard has it, because only its queues outlive a node.
     groups: Option<Arc<Groups>>,
 }
@@ -211,6 +213,7 @@ impl ShardConnections {
             precedence: Precedence::None,
             is_shared: false,
             is_inline: false,
+            epoch: 0,
             groups: None,
         }
     }
@@ -383,7 +386,7 @@ impl ShardConnections {
                 Effect::Rejected { connection, number, publish } => {
                     self.send(connection, Event::Rejected { shard, number, publish });
                 }
-                Effect::DeadLetter(letter) => context.emit_dead_letter(shard, *letter),
+                Effect::DeadLetter(letter) => context.emit_dead_letter(shard, self.epoch, *letter),
                 Effect::Reply { connection, token, reply } => self.send(connection, Event::Reply { token, reply }),
                 Effect::CancelConsumer { consumer } => {
                     self.consumer_ended(consumer);

@@ -34,6 +34,8 @@ use self::remote_streams::RemoteStreams;
 pub struct PendingDeadLetter {
     /// The shard of its queue.
     pub shard: ShardSlot,
+    /// The shard's epoch. A later epoch can give the letter's sequence number to another message.
+    pub epoch: u64,
     /// The message, with the reason.
     pub letter: Letter,
 }
@@ -270,8 +272,8 @@ impl ShardContext {
     }
 
     /// A message leaves a queue of this shard as a dead letter.
-    pub(crate) fn emit_dead_letter(&self, shard: ShardSlot, letter: Letter) {
-        self.letters.send(PendingDeadLetter { shard, letter });
+    pub(crate) fn emit_dead_letter(&self, shard: ShardSlot, epoch: u64, letter: Letter) {
+        self.letters.send(PendingDeadLetter { shard, epoch, letter });
     }
 
     /// Logs that messages have exceeded their delivery limit and were dropped.

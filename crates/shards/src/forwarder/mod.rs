@@ -391,7 +391,7 @@ impl Forwarder {
     pub(crate) fn drop_deliveries(&mut self) -> BTreeSet<u64> {
         let holders = self.held.iter().filter(|((_, queue), held)| queue.is_stream() || !held.sequences.is_empty());
         let mut connections: BTreeSet<u64> = holders.map(|((consumer, _), _)| consumer.connection).collect();
-        let is_settlement = |op: &Op| matches!(op, Op::Settle { .. } | Op::Annotate { .. });
+        let is_settlement = |op: &Op| matches!(op, Op::Settle { .. } | Op::Annotate { .. } | Op::DeadLetterDone { .. });
         for pending in self.pending.iter_mut().filter(|pending| pending.batch.ops.iter().any(is_settlement)) {
             connections.insert(pending.batch.connection);
             pending.remove_ops(is_settlement);

@@ -97,6 +97,15 @@ fn a_recovery_closes_the_connection_of_an_idle_stream_consumer() {
 }
 
 #[test]
+fn a_recovery_drops_the_pending_removal_of_a_dead_letter() {
+    let mut it = Fixture::new();
+    it.submit([publish(9), Op::DeadLetterDone { queue: QUEUE, sequences: Intervals::one(Sequence(1)) }]);
+    it.forwarder.drop_deliveries();
+    let batch = it.forwarder.find(2).expect("the batch is pending");
+    assert!(matches!(batch.ops[..], [Op::Enqueue(_)]), "{batch:?}");
+}
+
+#[test]
 fn rule_1_a_requeue_that_no_leader_has_seen_is_sent() {
     let mut it = Fixture::new();
     it.receive([delivery(1)]);

@@ -50,7 +50,7 @@ fn ops_of(input: &mut ShardInput) -> Option<&mut [Op]> {
     match input {
         ShardInput::Client(ClientInput::Batch(batch))
         | ShardInput::Leader(LeaderInput::Forwarded { request: Request::Batch(batch), .. }) => Some(&mut batch.ops),
-        ShardInput::Client(ClientInput::Ops(ops)) => Some(ops),
+        ShardInput::Client(ClientInput::Ops(ops) | ClientInput::OpsOfEpoch(_, ops)) => Some(ops),
         _ => None,
     }
 }

@@ -128,7 +128,7 @@ impl MemoryShard {
                 ShardInput::Client(ClientInput::Batch(batch)) => {
                     self.throttle.apply(&mut self.queues, batch, &mut self.connections, &mut self.effects)
                 }
-                ShardInput::Client(ClientInput::Ops(ops)) => {
+                ShardInput::Client(ClientInput::Ops(ops) | ClientInput::OpsOfEpoch(_, ops)) => {
                     // No connection has the ID 0, so replies are dropped.
                     let batch = Batch { ops, ..Batch::default() };
                     self.queues.apply(batch, &mut self.connections, &mut self.effects);

@@ -85,7 +85,10 @@ impl ShardTask {
                 forwarder.requeue_unseen(&mut batch, connections);
                 forwarder.submit(batch);
             }
-            ClientInput::Ops(ops) => forwarder.submit(Batch { ops, ..Batch::default() }),
+            ClientInput::OpsOfEpoch(epoch, _) if epoch < connections.epoch => {}
+            ClientInput::Ops(ops) | ClientInput::OpsOfEpoch(_, ops) => {
+                forwarder.submit(Batch { ops, ..Batch::default() })
+            }
             ClientInput::Register(handle) => connections.register(handle),
             ClientInput::Unregister(connection) => self.unregister(connection),
             ClientInput::Limit(consumer, share) => forwarder.limit(consumer, share, connections),
