@@ -131,8 +131,8 @@ impl Admin {
 pub(crate) fn availability(place: &Place) -> Availability {
     match &place.leader {
         Some(_) => Availability::Running,
-        None if place.online.len() * 2 > place.members.len() => Availability::Electing,
-        None if place.members.len() > 1 => Availability::Minority,
+        None if place.online.len() * 2 > place.voter_count => Availability::Electing,
+        None if place.voter_count > 1 => Availability::Minority,
         None => Availability::OwnerDown,
     }
 }

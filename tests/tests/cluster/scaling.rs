@@ -333,6 +333,7 @@ struct Outage {
     cluster: Cluster,
     /// A running node.
     observer: usize,
+    killed: Vec<usize>,
     /// A queue whose shard has no majority.
     lost: String,
     /// A queue whose shard has a majority.
@@ -355,7 +356,7 @@ impl Outage {
         let works = |queue: &String| members(queue).iter().filter(|node| killed.contains(node)).count() < 2;
         let working = queues.find(works).expect("the shards have different replicas");
         killed.iter().for_each(|node| cluster.kill(*node));
-        Self { cluster, observer, lost, working }
+        Self { cluster, observer, killed: killed.to_vec(), lost, working }
     }
 
     fn node(&self) -> &Node {
@@ -400,6 +401,17 @@ fn a_connection_that_waits_for_a_lost_shard_ends_when_its_client_disconnects() {
     (0..2).for_each(|_| _ = requester.send(queue_declare(&outage.lost).with(|m| m.passive = true)));
     drop((publisher, requester));
     eventually("the deliveries are requeued", || observer.ready(&outage.working) == 3);
+}
+
+#[test]
+fn queues_are_listed_while_most_replicas_of_a_shard_have_new_disks() {
+    let mut outage = Outage::start("");
+    outage.killed.iter().for_each(|node| outage.cluster.lose_disk(*node));
+    outage.cluster.start_missing();
+    let (http, path) = (Http::of(outage.node()), format!("/api/queues/%2F/{}", outage.lost));
+    eventually("the new members replace the old ones", || names(&http.get(&path)["members"]).len() == 1);
+    eventually("the queue is in a minority", || http.get(&path)["state"] == "minority");
+    assert!(outage.node().ctl_ok(&["list_queues", "name", "messages"]).contains(&outage.working));
 }
 
 #[test]

@@ -16,11 +16,18 @@ pub struct Place {
     pub members: Vec<String>,
     /// The voters that are running.
     pub online: Vec<String>,
+    /// The number of voters. It includes removed members, which `members` cannot name.
+    pub voter_count: usize,
 }
 
 impl Place {
     fn on(node: &str) -> Self {
-        Self { leader: Some(node.to_owned()), members: vec![node.to_owned()], online: vec![node.to_owned()] }
+        Self {
+            leader: Some(node.to_owned()),
+            members: vec![node.to_owned()],
+            online: vec![node.to_owned()],
+            voter_count: 1,
+        }
     }
 }
 
@@ -67,6 +74,7 @@ impl ShardContext {
     pub fn place_of_shard(&self, shard: ShardId) -> Place {
         let (peers, connected) = (self.peers(), self.peers().connected());
         let voters = self.membership().configuration(shard_group(shard)).voters;
+        let voter_count = voters.len();
         let mut voters: Vec<_> =
             voters.into_iter().filter_map(|voter| Some((peers.member_name(voter)?, voter))).collect();
         voters.sort_unstable();
@@ -75,6 +83,7 @@ impl ShardContext {
             leader: self.groups().leader(shard).and_then(|leader| peers.member_name(leader)),
             online: online.map(|(name, _)| name.clone()).collect(),
             members: voters.into_iter().map(|(name, _)| name).collect(),
+            voter_count,
         }
     }
 
