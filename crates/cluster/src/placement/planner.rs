@@ -223,8 +223,14 @@ impl Planner<'_> {
         self.connected.contains(&node) && self.members.contains(&node)
     }
 
+    /// How many of `nodes` other than `node` are in its zone.
+    fn count_in_zone_of(&self, node: MemberId, nodes: &[MemberId]) -> usize {
+        let zone = self.rules.zone_of(node);
+        nodes.iter().filter(|it| **it != node && zone.is_some() && self.rules.zone_of(**it) == zone).count()
+    }
+
     /// The replicas after one step towards the target: a step copies the shard to at most one node. It gives up a running replica only
-    /// if all remaining ones are running and have caught up.
+    /// if all remaining ones are running and have caught up. The next step can be much later, so each step keeps the zone spread.
     fn next_step(
         &self,
         record: &ShardRecord,
@@ -235,10 +241,14 @@ impl Planner<'_> {
         let mut missing = target.iter().filter(|node| !replicas.contains(node)).peekable();
         let mut next = replicas.clone();
         if missing.peek().is_some() {
-            next.push(*missing.find(|node| self.is_healthy(**node) && has_room(node))?);
+            let healthy: Vec<MemberId> = replicas.iter().copied().filter(|node| self.is_healthy(*node)).collect();
+            let receivers = missing.copied().filter(|node| self.is_healthy(*node) && has_room(node));
+            next.push(receivers.min_by_key(|node| self.count_in_zone_of(*node, &healthy))?);
         }
         let mut surplus: Vec<MemberId> = replicas.iter().copied().filter(|node| !target.contains(node)).collect();
-        surplus.sort_by_key(|node| (self.connected.contains(node), self.members.contains(node)));
+        surplus.sort_by_key(|node| {
+            (self.connected.contains(node), self.members.contains(node), Reverse(self.count_in_zone_of(*node, &next)))
+        });
         surplus.truncate(next.len().saturating_sub(target.len()));
         next.retain(|node| !surplus.contains(node));
         next.sort_unstable();

@@ -147,6 +147,22 @@ fn replicas_spread_over_zones_before_they_balance() {
 }
 
 #[test]
+fn each_step_of_a_move_keeps_one_replica_per_zone() {
+    let mut model = Model::new(3, 3, 9);
+    model.members = (1..=6).map(member).collect();
+    model.shrunk = (1..=3).map(member).collect();
+    model.rules.zones = (1..).map(member).zip(["a", "b", "c", "c", "b", "a"].map(Box::from)).collect();
+    for round in 0..500 {
+        model.step(round == 0);
+        for record in model.rules.shards.values() {
+            let zones: BTreeSet<_> = record.next.iter().map(|node| &model.rules.zones[node]).collect();
+            assert_eq!(zones.len(), 3, "{record:?}");
+        }
+    }
+    assert_eq!(model.counts(true), [0, 0, 0, 12, 12, 12]);
+}
+
+#[test]
 fn a_shard_keeps_absent_replicas_if_nothing_can_replace_them() {
     let mut model = Model::new(4, 3, 4);
     model.converge();
