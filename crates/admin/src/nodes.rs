@@ -139,7 +139,13 @@ impl Admin {
         // A shard cannot change its members without a majority, and a removed node could never return to restore it.
         let membership = self.node.membership();
         let is_elsewhere = |group| self.is_partial() && !membership.configuration(group).contains(member);
-        if !self.groups().all(|group| membership.has_quorum(group) || is_elsewhere(group)) {
+        let (me, connected) = (self.node.peers().me(), self.node.peers().connected());
+        // A connected leader is not enough: it keeps its role for a moment after it has lost its majority.
+        let has_majority = |group| match membership.configuration(group) {
+            unknown if unknown.is_empty() => membership.has_quorum(group),
+            configuration => configuration.quorum(|voter| voter == me || connected.contains(&voter)),
+        };
+        if !self.groups().all(|group| has_majority(group) || is_elsewhere(group)) {
             let reason = crate::NotReady::ShardWithoutQuorum;
             return Err(AdminError::Unavailable(format!("node {name} was not removed, because {reason}")));
         }

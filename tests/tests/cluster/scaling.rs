@@ -328,6 +328,23 @@ fn a_shard_is_recovered_while_its_former_leader_and_a_non_voting_replica_run() {
     assert!(report.contains("is available again"), "{report}");
 }
 
+#[test]
+fn a_node_is_not_forgotten_while_the_leader_of_its_shard_has_just_lost_the_majority() {
+    let mut cluster = start(5, &format!("{FACTOR_3}{WITH_API}"));
+    let shard = await_placement(cluster.node(0), "abcde", 3).remove(0);
+    let leader = leader_of(&shard).expect("the shard has a leader");
+    let voters = shard["voters"].as_array().expect("a list").iter().map(|name| name.as_str().expect("a name"));
+    let followers: Vec<&str> = voters.filter(|name| number_of(name) != leader).collect();
+    let http = Http::of(cluster.node(leader));
+    for name in &followers {
+        cluster.kill(number_of(name));
+        let is_down = |node: &Value| node["name"] == *name && node["running"] == false;
+        eventually("the node is down", || http.get("/api/nodes").as_array().expect("a list").iter().any(is_down));
+    }
+    let (_, refusal) = cluster.node(leader).ctl_fails(&["forget_cluster_node", followers[1]]);
+    assert!(!refusal.contains("must be stopped"), "{refusal}");
+}
+
 /// Five nodes, of which two were killed. Queues `q0` to `q11` exist.
 struct Outage {
     cluster: Cluster,
