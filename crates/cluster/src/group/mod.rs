@@ -117,7 +117,7 @@ pub(crate) struct Group {
     batcher: AppendBatcher,
     /// The committed entries after `emitted`, with their locations on disk.
     pending: VecDeque<(RaftEntry, Location)>,
-    /// The ID of the write that stores a new configuration. No later entry is emitted until it is on disk.
+    /// The ID of the write that stores a new configuration. Its entry is not emitted until it is on disk.
     configuration_write: Option<u64>,
     /// The last index that was passed to the application.
     emitted: u64,

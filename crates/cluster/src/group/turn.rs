@@ -206,7 +206,13 @@ impl Group {
                     entries.push(Committed { index, term, payload: entry.data, tail: entry.context, location });
                 }
                 _ => match ConfigurationChange::decode(&entry.context) {
-                    Ok(change) => changed |= self.reconfigure(index, &change, now, out),
+                    Ok(change) if self.reconfigure(index, &change, now, out) => {
+                        // A restart does not replay an index that the application has stored, so the index waits for the write.
+                        self.pending.push_front((entry, location));
+                        changed = true;
+                        break;
+                    }
+                    Ok(_) => {}
                     Err(_) => {
                         // Neither this entry nor a later one is emitted.
                         self.fail(Fault::Unreadable { index: Index(index) }, out);
@@ -230,8 +236,8 @@ impl Group {
         changed
     }
 
-    /// Applies a committed configuration change. It is stored before any later entry is emitted, so the application's
-    /// state is never ahead of the stored configuration.
+    /// Applies a committed configuration change. It is stored before its index is emitted, so the application's
+    /// state is never ahead of the stored configuration. Returns `false` if the configuration already contains the change.
     fn reconfigure(&mut self, index: u64, change: &ConfigurationChange, now: Duration, out: &mut Output) -> bool {
         if index <= self.raft.raft.store().hard.configured_at {
             return false;
