@@ -23,6 +23,11 @@ impl Group {
         self.desired = (!voters.is_empty()).then_some(Desired { voters, learners });
     }
 
+    /// Whether a voter is to lose its vote. As a leader, it would hand over before the change.
+    pub(crate) fn is_leaving(&self, voter: MemberId) -> bool {
+        self.desired.as_ref().is_some_and(|desired| !desired.voters.contains(&voter))
+    }
+
     pub(crate) fn set_preferred_leader(&mut self, leader: MemberId) {
         self.assigned_leader = Some(leader);
     }

@@ -201,7 +201,8 @@ impl Node {
     /// Another node that should lead a group which this one leads, and has been able to for long enough.
     fn better_leader(&self, group: &Group, now: Duration) -> Option<MemberId> {
         let is_good = |member| member == self.me || self.may_lead(member) && self.has_equal_reach(member);
-        let preferred = group.preferred_leader(is_good)?;
+        // A leaving voter would hand the group back, possibly before this node can complete the change.
+        let preferred = group.preferred_leader(is_good).filter(|it| !group.is_leaving(*it))?;
         let long_enough = self.peers.good_for(preferred, now) >= self.config.balance_after;
         (preferred != self.me && long_enough && group.can_take_over(preferred)).then_some(preferred)
     }
