@@ -56,7 +56,7 @@ impl Checker {
                 let leader = *self.leaders.entry((group, term)).or_insert(by);
                 assert_eq!(leader, by, "two leaders of group {group} in term {term}");
             }
-            Note::Confirmed { .. } => {}
+            Note::Confirmed { .. } | Note::Step(_) => {}
         }
     }
 

@@ -4,32 +4,43 @@
 //! [`run`] executes the scenario of one seed: a few seconds of injected faults, then recovery. It panics if a guarantee
 //! is violated or the cluster does not recover. A seed always produces the same run. `trouble.rs` defines the faults,
 //! `checker.rs` the invariants, and [`machine`] a stand-in for the broker's shards.
+//!
+//! [`run_with_moves`] also moves replicas between the hosts (`moves.rs`), and checks the invariants in `move_checker.rs`.
 
 mod checker;
 mod client;
 pub mod machine;
+mod move_checker;
+mod moves;
 mod process;
 mod trouble;
 mod world;
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use storage::GroupId;
 
+pub use moves::MoveStep;
 use world::World;
 
 /// How long trouble lasts.
 const TROUBLE: Duration = Duration::from_secs(7);
 /// After that everything must be well within this time.
 const RECOVERY: Duration = Duration::from_secs(20);
+/// A move takes dozens of consecutive writes, and a write can take 0.7 s.
+const RECOVERY_WITH_MOVES: Duration = Duration::from_secs(120);
+/// For this time, a converged placement must not change.
+const STABLE: Duration = Duration::from_secs(2);
 
 /// What happened in a run.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Story {
     /// Entries that were applied, on all nodes together.
     pub applied: u64,
     /// Snapshots that took a log's place.
     pub installed: u64,
+    /// The steps of moves that a crash has followed.
+    pub crashes: BTreeSet<MoveStep>,
     /// Different for different stories.
     pub fingerprint: u64,
 }
@@ -40,39 +51,68 @@ pub struct Story {
 /// If something was not as it must be; the message says what.
 pub fn run(seed: u64) -> Story {
     let mut world = World::new(seed);
+    survive_faults(&mut world, RECOVERY);
+    finish(&world)
+}
+
+/// Like [`run`], on four to six hosts with three replicas per group. The replicas move during the faults.
+///
+/// # Panics
+/// If an invariant is violated, or the placement does not converge.
+pub fn run_with_moves(seed: u64) -> Story {
+    let mut world = World::with_moves(seed);
+    survive_faults(&mut world, RECOVERY_WITH_MOVES);
+    let placement = |world: &mut World| {
+        let moves = world.moves_mut();
+        (moves.metadata.clone(), moves.checker.configurations())
+    };
+    let converged = placement(&mut world);
+    // Even a new plan moves nothing.
+    world.moves_mut().planned_for.clear();
+    world.run(world.now + STABLE, |_| false);
+    assert!(placement(&mut world) == converged, "the placement has changed without a fault: {}", describe(&world));
+    finish(&world)
+}
+
+fn survive_faults(world: &mut World, recovery: Duration) {
     world.run(TROUBLE, |_| false);
     world.become_calm();
-    let end = world.now + RECOVERY;
-    let well = world.run(end, is_well);
-    if !well {
-        panic!("not well after {RECOVERY:?} of calm: {}", describe(&world));
-    }
+    let end = world.now + recovery;
+    assert!(world.run(end, is_well), "not well after {recovery:?} of calm: {}", describe(world));
+}
+
+/// Checks the final state of each replica.
+fn finish(world: &World) -> Story {
     let mut fingerprint = world.now.as_micros() as u64;
     for group in (0..world.groups).map(GroupId) {
         for host in &world.hosts {
-            let machine = host.process.as_ref().expect("it is well").machine(group);
+            let Some(machine) = host.process.as_ref().expect("it is well").machine(group) else { continue };
             world.checker.finish(group, host.member, machine);
             fingerprint = fingerprint.rotate_left(5) ^ machine.hash();
         }
     }
-    Story { applied: world.checker.applied, installed: world.checker.installed, fingerprint }
+    let crashes = world.moves.as_ref().map(|moves| moves.crashes.clone()).unwrap_or_default();
+    Story { applied: world.checker.applied, installed: world.checker.installed, crashes, fingerprint }
 }
 
-/// Each node runs, agrees, and waits for nothing.
+/// Each node runs, agrees, waits for nothing, and has only the replicas that are assigned to it.
 fn is_well(world: &World) -> bool {
     let groups = || (0..world.groups).map(GroupId);
     world.clients.iter().all(client::Client::is_idle)
         && groups().all(|group| {
+            let Some((voters, replicas)) = world.final_placement(group) else { return false };
             let last = world.checker.last(group);
             let mut leaders = 0;
             let all = world.hosts.iter().all(|host| {
                 let Some(process) = &host.process else { return false };
+                if !replicas.contains(&host.member) {
+                    return process.is_deleted(group);
+                }
                 let Some(view) = process.node.view(group) else { return false };
                 leaders += u32::from(view.leading);
-                let mut voters = world.hosts.iter().map(|host| host.member).collect::<Vec<_>>();
-                voters.sort_unstable();
-                process.machine(group).applied >= last
+                process.machine(group).is_some_and(|machine| machine.applied >= last)
                     && view.configuration.voters == voters
+                    && view.configuration.members() == replicas
                     && !view.configuration.is_joint()
                     && view.applied == view.committed
             });
@@ -81,7 +121,7 @@ fn is_well(world: &World) -> bool {
 }
 
 fn describe(world: &World) -> String {
-    let mut out = format!("links {:?}, desired {:?}", world.links, world.desired);
+    let mut out = format!("links {:?}, desired {:?}, moves {:?}", world.links, world.desired, world.moves);
     for host in &world.hosts {
         out += &format!("\n{}:", host.member);
         let Some(process) = &host.process else {
@@ -89,8 +129,8 @@ fn describe(world: &World) -> String {
             continue;
         };
         for group in (0..world.groups).map(GroupId) {
-            let machine = process.machine(group);
-            out += &format!("\n  {group}: state {} {:?}", machine.applied, process.node.view(group));
+            let applied = process.machine(group).map(|machine| machine.applied);
+            out += &format!("\n  {group}: state {applied:?} {:?}", process.node.view(group));
         }
     }
     out
@@ -325,6 +365,21 @@ mod tests {
             tested += 1;
         }
         assert!(tested > 3, "only {tested} seeds have five nodes");
+    }
+
+    /// A leader that is to leave hands over when the learner has caught up. The next leader must keep the group until it has heard
+    /// from the learner too.
+    #[test]
+    fn a_move_to_a_node_with_a_slow_disk_completes() {
+        for seed in 0..12 {
+            let mut world = World::with_moves(seed);
+            for (number, host) in world.hosts.iter_mut().enumerate() {
+                host.crawl = Duration::from_millis(if number < moves::FACTOR { 0 } else { 200 });
+            }
+            world.moves_mut().shrunk = Some(seed as usize % moves::FACTOR);
+            world.become_calm();
+            assert!(world.run(RECOVERY, is_well), "seed {seed}: {}", describe(&world));
+        }
     }
 
     /// A leader hands over, and hears nothing more: neither that it worked, nor that it did not.

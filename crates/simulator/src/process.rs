@@ -8,13 +8,19 @@ use std::{
 };
 
 use bytes::Bytes;
-use cluster::{ClusterError, Config, Configuration, Event, Fault, GroupStart, MemberId, Node, Outputs, SnapshotId};
+use cluster::{
+    AckMark, ClusterError, Config, Configuration, Event, Fault, GroupStart, MemberId, Node, Outputs, Removal,
+    SnapshotId, Tombstone, has_tombstone,
+};
 use storage::{
     Completion, GroupId, Index, LogOptions, Placed, SegmentOptions, SimFs, StorageError, Store, StoreOptions, Ticket,
     Verify, Writer, Written,
 };
 
-use crate::machine::{Batch, Machine};
+use crate::{
+    machine::{Batch, Machine},
+    moves::MoveStep,
+};
 
 /// Applied entries between two snapshots of a group.
 const SNAPSHOT_EVERY: u64 = 40;
@@ -54,6 +60,8 @@ pub(crate) enum Note {
     Leading { group: GroupId, term: u64 },
     /// A batch is settled: an answer for its client.
     Confirmed { group: GroupId, client: u64, number: u64 },
+    /// A move has advanced.
+    Step(MoveStep),
 }
 
 /// A snapshot that comes in.
@@ -65,6 +73,7 @@ struct Incoming {
 }
 
 /// A group's user.
+#[derive(Default)]
 struct Replica {
     machine: Machine,
     since_snapshot: u64,
@@ -72,6 +81,14 @@ struct Replica {
     view: Option<(SnapshotId, Machine)>,
     streams: BTreeMap<MemberId, Bytes>,
     incoming: Option<Incoming>,
+}
+
+/// The state of a stopped group whose files still exist.
+enum Closing {
+    Writing(Tombstone),
+    /// The disk was full.
+    Refused(Tombstone),
+    Written,
 }
 
 /// Why a process ended by itself.
@@ -90,6 +107,7 @@ pub(crate) struct Process {
     reports: Arc<Reports>,
     pub(crate) node: Node,
     replicas: BTreeMap<GroupId, Replica>,
+    closing: BTreeMap<GroupId, Closing>,
     pub(crate) notes: Vec<Note>,
     pub(crate) end: Option<End>,
 }
@@ -143,21 +161,62 @@ impl Process {
         let mut replicas = BTreeMap::new();
         let mut starts = Vec::new();
         for group in (0..groups).map(GroupId) {
+            if has_tombstone(&store.log, group) {
+                delete_files(&store, group)?;
+                continue;
+            }
             let machine = restore(&store, group)?;
-            let applied = Index(machine.applied);
-            starts.push(GroupStart {
-                group,
-                applied,
-                bootstrap: Some(bootstrap.clone()),
-                accept_damage: false,
-                force_sole_voter: false,
-            });
-            let replica = Replica { machine, since_snapshot: 0, view: None, streams: BTreeMap::new(), incoming: None };
-            replicas.insert(group, replica);
+            starts.push(group_start(group, Index(machine.applied), bootstrap.clone()));
+            replicas.insert(group, Replica { machine, ..Replica::default() });
         }
         let node = Node::open(me, config, store.log.clone(), &starts, now)?;
         store.log.accounting_complete();
-        Ok(Process { store, writer, reports, node, replicas, notes: Vec::new(), end: None })
+        Ok(Process { store, writer, reports, node, replicas, closing: BTreeMap::new(), notes: Vec::new(), end: None })
+    }
+
+    /// Stops a group whose leader has confirmed the removal, unless the confirmation is outdated.
+    pub(crate) fn close(&mut self, group: GroupId, mark: AckMark, removal: Removal) {
+        let Some(tombstone) = self.node.close_group(group, mark, removal) else { return };
+        self.replicas.remove(&group);
+        self.store.log.submit(tombstone.submission());
+        self.closing.insert(group, Closing::Writing(tombstone));
+        self.notes.push(Note::Step(MoveStep::Closed));
+    }
+
+    /// Continues to close a group, or opens it if it is closed and assigned to this node.
+    pub(crate) fn manage(&mut self, group: GroupId, is_assigned: bool, now: Duration) {
+        match self.closing.remove(&group) {
+            Some(Closing::Refused(tombstone)) => {
+                self.store.log.resume(group);
+                self.store.log.submit(tombstone.submission());
+                self.closing.insert(group, Closing::Writing(tombstone));
+            }
+            Some(Closing::Written) => self.end = delete_files(&self.store, group).err().map(|_| End::Disk),
+            Some(writing) => _ = self.closing.insert(group, writing),
+            None if is_assigned && !self.replicas.contains_key(&group) => {
+                let start = group_start(group, Index(0), Configuration::default());
+                self.node.open_group(&start, now).expect("a tombstone can be reopened");
+                self.replicas.insert(group, Replica::default());
+                self.notes.push(Note::Step(MoveStep::Reopened));
+            }
+            None => {}
+        }
+    }
+
+    /// Whether only the tombstone of a group is left.
+    pub(crate) fn is_deleted(&self, group: GroupId) -> bool {
+        let is_closed = !self.replicas.contains_key(&group) && !self.closing.contains_key(&group);
+        is_closed && has_tombstone(&self.store.log, group) && self.log_end(group) == 0
+    }
+
+    /// The configuration of a group on disk.
+    pub(crate) fn stored_members(&self, group: GroupId) -> Option<Configuration> {
+        cluster::stored_members(&self.store.log, group).expect("the hard state is readable")
+    }
+
+    /// The last entry of a group on disk.
+    pub(crate) fn log_end(&self, group: GroupId) -> u64 {
+        self.store.log.status(group).map_or(0, |status| status.last.0)
     }
 
     /// The log's writer takes a turn: whatever was submitted is on disk, or has failed.
@@ -165,6 +224,18 @@ impl Process {
         self.writer.turn();
         for report in std::mem::take(&mut *self.reports.0.lock().expect("one thread")) {
             match report {
+                Report::Written(group, ..) if self.closing.contains_key(&group) => {
+                    self.closing.insert(group, Closing::Written);
+                    self.notes.push(Note::Step(MoveStep::TombstoneWritten));
+                }
+                Report::Failed(group, _, error) if self.closing.contains_key(&group) => {
+                    match self.closing.remove(&group) {
+                        Some(Closing::Writing(tombstone)) if error.is_full() => {
+                            self.closing.insert(group, Closing::Refused(tombstone));
+                        }
+                        _ => self.end = Some(End::Disk),
+                    }
+                }
                 Report::Written(group, up_to, placed) => self.node.written(group, up_to, &placed, now),
                 Report::Failed(group, ticket, error) => self.node.write_failed(group, ticket, &error),
             }
@@ -198,7 +269,7 @@ impl Process {
     }
 
     fn event(&mut self, group: GroupId, event: Event, now: Duration) -> Result<(), StorageError> {
-        let replica = self.replicas.get_mut(&group).expect("all groups are here");
+        let replica = self.replicas.get_mut(&group).expect("a closed group has no events");
         match event {
             Event::Committed { entries, up_to } => {
                 for entry in entries {
@@ -272,6 +343,7 @@ impl Process {
                 replica.machine = promote(&self.store, group, index.0)?.expect("it was stored before");
                 let hash = replica.machine.hash();
                 self.notes.push(Note::Installed { group, index: index.0, hash });
+                self.notes.push(Note::Step(MoveStep::SnapshotInstalled));
             }
             Event::SnapshotDropped { .. } => {
                 replica.incoming = None;
@@ -299,9 +371,19 @@ impl Process {
         self.node.propose(group, batch.encode()).ok().map(|_| false)
     }
 
-    pub(crate) fn machine(&self, group: GroupId) -> &Machine {
-        &self.replicas[&group].machine
+    /// `None` if the group is closed.
+    pub(crate) fn machine(&self, group: GroupId) -> Option<&Machine> {
+        self.replicas.get(&group).map(|replica| &replica.machine)
     }
+}
+
+fn group_start(group: GroupId, applied: Index, bootstrap: Configuration) -> GroupStart {
+    GroupStart { group, applied, bootstrap: Some(bootstrap), accept_damage: false, force_sole_voter: false }
+}
+
+fn delete_files(store: &Store, group: GroupId) -> Result<(), StorageError> {
+    store.snapshots.remove(&name(group))?;
+    store.snapshots.remove(&incoming_name(group))
 }
 
 /// The state of a group on disk. One that came in and was taken over by the log, but not by us yet, is taken over now.

@@ -16,6 +16,7 @@ use storage::{GroupId, SimFs, SimRng};
 use crate::{
     checker::Checker,
     client::Client,
+    moves::{FACTOR, Moves, RemovalMessage},
     process::{End, Note, Process, identify},
     trouble::Trouble,
 };
@@ -31,7 +32,15 @@ pub(crate) enum Happening {
     /// A node's log writes and syncs.
     Write { host: usize, life: u64 },
     /// A message arrives.
-    Arrive { from: usize, to: usize, link: u64, sender: MemberId, life: u64, bytes: Bytes },
+    Arrive { from: usize, to: usize, link: u64, sender: MemberId, life: u64, number: usize, bytes: Bytes },
+    /// A removal request or its response arrives.
+    Removal { from: usize, to: usize, link: u64, number: usize, message: RemovalMessage },
+    /// The planner runs.
+    Plan,
+    /// A host opens and closes its replicas.
+    Manage { host: usize },
+    /// A process crashes after a step of a move.
+    Crash { host: usize, life: u64, power: bool },
     /// Two hosts try to connect.
     Connect { a: usize, b: usize },
     /// A host hears that a link is gone.
@@ -86,7 +95,12 @@ pub(crate) struct World {
     pub(crate) blocked: BTreeSet<(usize, usize)>,
     /// Who should be in the groups, once that has changed.
     pub(crate) desired: Option<Vec<MemberId>>,
+    /// `None` if every host votes in every group.
+    pub(crate) moves: Option<Moves>,
     pub(crate) calm: bool,
+    /// For each direction, the number of the last removal message. Closing a replica relies on the order of a link, so the
+    /// messages that it has overtaken are lost.
+    barriers: BTreeMap<(usize, usize), usize>,
     next_link: u64,
     /// When the last message that keeps its order arrives.
     arrivals: BTreeMap<(usize, usize), Duration>,
@@ -99,9 +113,22 @@ impl World {
     pub(crate) fn new(seed: u64) -> World {
         let mut rng = SimRng::new(seed);
         let count = [3, 3, 3, 3, 1, 5][rng.below(6) as usize];
+        World::of_size(rng, count, count)
+    }
+
+    /// Three hosts begin the groups, and the replicas move among all hosts.
+    pub(crate) fn with_moves(seed: u64) -> World {
+        let mut rng = SimRng::new(seed);
+        let count = FACTOR + 1 + rng.below(3) as usize;
+        let mut world = World::of_size(rng, count, FACTOR);
+        world.start_moves();
+        world
+    }
+
+    fn of_size(mut rng: SimRng, count: usize, founders: usize) -> World {
         let disks: Vec<SimFs> = (0..count).map(|_| SimFs::new(rng.next_u64())).collect();
         let members: Vec<MemberId> = disks.iter().map(|fs| identify(fs).expect("an empty disk can be used")).collect();
-        let bootstrap = Configuration::of_voters(members.iter().copied());
+        let bootstrap = Configuration::of_voters(members.iter().copied().take(founders));
         let hosts = disks.into_iter().zip(members).map(|(fs, member)| Host {
             fs,
             member,
@@ -112,12 +139,13 @@ impl World {
             paused_until: Duration::ZERO,
             stalled_until: Duration::ZERO,
             crawl: Duration::ZERO,
-            bootstrap: bootstrap.clone(),
+            bootstrap: if bootstrap.contains(member) { bootstrap.clone() } else { Configuration::default() },
             next_tick: Duration::MAX,
             writing: false,
         });
         let mut hosts: Vec<Host> = hosts.collect();
-        let groups = 1 + rng.below(3) as u32;
+        // If replicas move, group 0 stays on every host.
+        let groups = (1 + rng.below(3) as u32).max(if founders < count { 2 } else { 1 });
         let trouble = Trouble::draw(&mut rng);
         let crawl = Duration::from_millis(trouble.crawling_disks);
         let crawling = if rng.one_in(2) { hosts.len() } else { 1 };
@@ -137,7 +165,9 @@ impl World {
             ended: BTreeSet::new(),
             blocked: BTreeSet::new(),
             desired: None,
+            moves: None,
             calm: false,
+            barriers: BTreeMap::new(),
             queue: BinaryHeap::new(),
             happenings: BTreeMap::new(),
             next: 0,
@@ -200,14 +230,26 @@ impl World {
                 self.with(host, life, |process, now| process.node.tick(now));
             }
             Happening::Write { host, life } => self.write(host, life),
-            Happening::Arrive { from, to, link, sender, life, bytes } => {
-                let lost = self.blocked.contains(&(from, to)) || self.ended.contains(&(to, link));
+            Happening::Arrive { from, to, link, sender, life, number, bytes } => {
+                let is_overtaken = self.barriers.get(&(from, to)).is_some_and(|barrier| number < *barrier);
+                let lost = self.blocked.contains(&(from, to)) || self.ended.contains(&(to, link)) || is_overtaken;
                 if !lost {
                     self.with(to, life, |process, now| {
                         process.node.receive(sender, &bytes, now).expect("our own encoding");
                     });
                 }
             }
+            Happening::Removal { from, to, link, number, message } => {
+                if self.links.get(&pair(from, to)) == Some(&link) && !self.blocked.contains(&(from, to)) {
+                    let barrier = self.barriers.entry((from, to)).or_default();
+                    *barrier = number.max(*barrier);
+                    self.receive_removal(from, to, message);
+                }
+            }
+            Happening::Plan => self.plan(),
+            Happening::Manage { host } => self.manage(host),
+            Happening::Crash { host, life, power } if self.hosts[host].life == life => self.crash(host, power),
+            Happening::Crash { .. } => {}
             Happening::Connect { a, b } => self.connect(a, b),
             Happening::Gone { host, life, peer, link, closed_by_peer } => {
                 // Late news: there is a new link already, which ended the old one.
@@ -269,12 +311,15 @@ impl World {
         let end = process.end.take();
         let member = self.hosts[host].member;
         for note in notes {
-            if let Note::Confirmed { group, client, number } = note {
-                self.confirm(group, client, number);
+            match note {
+                Note::Confirmed { group, client, number } => self.confirm(group, client, number),
+                Note::Step(step) => self.after_step(host, step),
+                _ => {}
             }
             self.checker.note(member, note);
         }
         self.check_delivery(host, now);
+        self.check_moves(host);
         if let Some(end) = end {
             return self.ended(host, end);
         }
@@ -372,7 +417,7 @@ impl World {
     }
 
     pub(crate) fn tell_members(&mut self, host: usize) {
-        let Some(desired) = self.desired.clone() else { return };
+        let Some(desired) = self.desired.clone().filter(|_| self.moves.is_none()) else { return };
         if let Some(process) = &mut self.hosts[host].process {
             (0..self.groups).for_each(|group| process.node.set_members(GroupId(group), desired.clone(), Vec::new()));
         }
@@ -470,8 +515,15 @@ impl World {
                 at = at.max(*last);
                 *last = at;
             }
-            self.at(at, Happening::Arrive { from, to, link, sender, life, bytes: bytes.clone() });
+            self.at(at, Happening::Arrive { from, to, link, sender, life, number: self.next, bytes: bytes.clone() });
         }
+    }
+
+    pub(crate) fn send_removal(&mut self, from: usize, to: usize, message: RemovalMessage) {
+        let Some(&link) = self.links.get(&pair(from, to)) else { return };
+        let (delay, _) = self.trouble.network_delay(&mut self.rng, self.calm);
+        let at = (self.now + delay).max(self.arrivals.get(&(from, to)).copied().unwrap_or_default());
+        self.at(at, Happening::Removal { from, to, link, number: self.next, message });
     }
 
     /// Another machine takes a host's place, with an empty disk: a new member instead of the old one.
@@ -496,7 +548,8 @@ impl Happening {
     fn host(&self) -> Option<usize> {
         match self {
             Happening::Tick { host, .. } | Happening::Write { host, .. } | Happening::Gone { host, .. } => Some(*host),
-            Happening::Arrive { to, .. } => Some(*to),
+            Happening::Manage { host } => Some(*host),
+            Happening::Arrive { to, .. } | Happening::Removal { to, .. } => Some(*to),
             _ => None,
         }
     }
