@@ -47,6 +47,8 @@ impl FeatureLevel {
     pub const BULK_CLOSE: Self = Self(13);
     /// The metadata change that recreates a queue and keeps its bindings.
     pub const RECREATED_QUEUES: Self = Self(14);
+    /// The sender's links in its status message. Lower levels ignore them.
+    pub const LINK_REPORTS: Self = Self(15);
     /// The level of this build.
-    pub const CURRENT: Self = Self::RECREATED_QUEUES;
+    pub const CURRENT: Self = Self::LINK_REPORTS;
 }

@@ -30,6 +30,7 @@ impl Timeouts {
 
     /// A node whose connection has ended is considered dead after this time. Its transient queues are deleted, and its clients'
     /// messages are requeued. A silent node gets more time, because the network may recover with its clients still connected.
+    /// So does a node whose exit the other nodes do not confirm.
     pub(crate) fn node_dead(self, closed_by_peer: bool) -> Duration {
         self.scale(if closed_by_peer { CLOSED } else { SILENCE })
     }

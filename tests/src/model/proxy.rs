@@ -89,6 +89,17 @@ impl Proxies {
         self.shared.bytes_per_second.set(bytes_per_second).expect("the bandwidth is limited once");
     }
 
+    /// Closes the connection between two nodes at both ends, and blocks both directions.
+    pub fn sever(&self, node: usize, peer: usize) {
+        let directions = [(node, peer), (peer, node)];
+        self.block(&directions);
+        let sockets = lock(&self.shared.sockets).clone();
+        let of_link = sockets.iter().filter(|(direction, _)| directions.contains(direction));
+        for socket in of_link.filter_map(|(_, socket)| socket.upgrade()) {
+            let _ = socket.shutdown(Shutdown::Both);
+        }
+    }
+
     /// Closes the connection between two nodes. With `one_end`, `peer` notices that only later.
     pub(super) fn reset(&self, node: usize, peer: usize, one_end: bool) {
         let delayed = Vec::from_iter(one_end.then_some((node, peer)));

@@ -320,3 +320,22 @@ fn a_new_leader_does_not_delete_a_queue_as_empty_while_its_dead_letters_wait() {
     cleaner.send(queue_delete("orders").with(|m| m.if_empty = true));
     assert_eq!(cleaner.expect::<channel::Close>().reply_code, 406);
 }
+
+#[test]
+fn a_reset_connection_between_two_nodes_ends_no_consumer() {
+    let (cluster, proxies) = Cluster::start_with_proxies("", |_| {});
+    cluster.is_whole();
+    let Roles { owner, far, near } = Roles::of(&cluster);
+    let mut publisher = confirming(cluster.node(owner));
+    publisher.call(queue_declare("orders").with(|m| (m.durable, m.auto_delete) = (true, true)));
+    let mut consumer = Wire::open(cluster.node(far));
+    consumer.call(warrenmq_tests::methods::consume("orders", "worker"));
+    publisher.publish("", "orders", "first").all_confirmed(1..=1);
+    assert_eq!(consumer.delivery().text(), "first");
+
+    proxies.sever(owner, far);
+    confirming(cluster.node(near)).publish("", "orders", "second").all_confirmed(1..=1);
+    // The delivery needs a leader that the consumer's node can reach. A loaded machine can redeliver the first message.
+    while consumer.delivery().text() != "second" {}
+    assert_eq!(cluster.node(near).ctl_ok(&["list_queues", "-s", "name", "messages"]), "orders\t2\n");
+}

@@ -88,12 +88,21 @@ impl Driver {
             if groups.tick(STATUS_INTERVAL).await {
                 membership.restart_guard().poll_voter_wait(membership.formation());
                 groups.update_term_starts();
-                peers.expire_dead_nodes(|member| {
-                    groups.table().broadcast(|| ShardInput::Leader(LeaderInput::ForwarderLost(member)));
-                    groups.metadata().send(MetadataInput::IncarnationEnded);
-                });
+                peers.expire_dead_nodes(
+                    || self.has_majority(),
+                    |member| {
+                        groups.table().broadcast(|| ShardInput::Leader(LeaderInput::ForwarderLost(member)));
+                        groups.metadata().send(MetadataInput::IncarnationEnded);
+                    },
+                );
             }
         }
+    }
+
+    /// Whether this node and the connected nodes are a majority of the metadata voters.
+    fn has_majority(&self) -> bool {
+        let is_connected = |voter| voter == self.peers.me() || self.peers.link(voter).is_some();
+        self.groups.view(durable::METADATA).is_some_and(|view| view.configuration.quorum(is_connected))
     }
 
     /// Announces this node's resource alarms, so that the other nodes also block publishers.
@@ -125,6 +134,7 @@ impl Driver {
             has_data: self.groups.has_entries(durable::METADATA),
             free_bytes: Some(if is_standby { u64::MAX } else { self.free_bytes.load(Ordering::Relaxed) }),
             is_standby: self.membership.wants_standby(),
+            links: self.peers.connected(),
         }
     }
 
@@ -137,7 +147,7 @@ impl Driver {
         }
         peers.update(member, |peer| (peer.cluster, peer.wants_standby) = (None, None));
         tracing::info!(node = name, %member, "node up: this node is now linked to it");
-        peers.send(member, &self.status());
+        peers.broadcast(&self.status());
         peers.send(member, &membership.introduction(name));
         membership.formation().announce(|state| peers.send(member, &state));
         // Queries on the previous link may have been lost.
@@ -164,6 +174,8 @@ impl Driver {
             self.direct_replies.answered(number, false);
         }
         self.groups.table().broadcast(|| ShardInput::Link { member, is_up: false });
+        // The other nodes do not consider that node dead while this one reports a link to it.
+        self.peers.broadcast(&self.status());
         self.groups.reschedule_tick();
     }
 
@@ -201,9 +213,19 @@ impl Driver {
             NodeMessage::ExchangeStateSync(message) => metadata.send(MetadataInput::ExchangeStateSync(from, message)),
             NodeMessage::Formation(state) => membership.announcement_received(node, &state).then_some(())?,
             NodeMessage::Forgotten => membership.dismissal_received(from),
-            NodeMessage::NodeStatus { run, alarms, level, others, histories, has_data, free_bytes, is_standby } => {
+            NodeMessage::NodeStatus {
+                run,
+                alarms,
+                level,
+                others,
+                histories,
+                has_data,
+                free_bytes,
+                is_standby,
+                links,
+            } => {
                 let previous = peers.update(from, |peer| {
-                    peer.wants_standby = Some(is_standby);
+                    (peer.wants_standby, peer.links) = (Some(is_standby), links);
                     (peer.alarms, peer.has_data, peer.free_bytes) = (alarms, has_data, free_bytes);
                     std::mem::replace(&mut peer.incarnation, run)
                 });

@@ -61,6 +61,8 @@ pub struct PeerState {
     pub(crate) alarms: u8,
     /// The free disk space in that message, less what [`Peers::claim_disk_space`] has claimed since.
     pub free_bytes: Option<u64>,
+    /// The nodes to which it has a link, according to that message. Older releases report none.
+    pub(crate) links: Vec<MemberId>,
     /// When it will be declared dead. `None` while it is up, and after that declaration.
     dead_at: Option<Duration>,
     /// When its last link ended.
@@ -366,6 +368,7 @@ impl Peers {
                 incarnation: 0,
                 alarms: 0,
                 free_bytes: None,
+                links: Vec::new(),
                 dead_at: None,
                 disconnected_at: Duration::ZERO,
             });
@@ -384,14 +387,27 @@ impl Peers {
     }
 
     /// Declares the nodes dead whose timeout has expired. A node cannot come up again while `report` runs.
-    pub(crate) fn expire_dead_nodes(&self, report: impl Fn(MemberId)) {
-        let is_dead = |peer: &PeerState| peer.dead_at.is_some_and(|at| at <= self.now());
-        if !self.states.read().iter().any(is_dead) {
+    ///
+    /// A closed connection does not prove that its node has exited, because a proxy or a firewall can reset it. The short timeout therefore
+    /// runs only while this node is connected to a majority, and no connected node has a link to that node. The long timeout always runs.
+    pub(crate) fn expire_dead_nodes(&self, has_majority: impl FnOnce() -> bool, report: impl Fn(MemberId)) {
+        if self.states.read().iter().all(|peer| peer.dead_at.is_none()) {
             return;
         }
-        for peer in self.states.write().iter_mut().filter(|peer| is_dead(peer)) {
-            peer.dead_at = None;
-            report(peer.member);
+        let (has_majority, now, timeouts) = (has_majority(), self.now(), self.timeouts());
+        let mut states = self.states.write();
+        let linked: BTreeSet<MemberId> =
+            states.iter().filter(|peer| peer.is_up).flat_map(|peer| &peer.links).copied().collect();
+        for peer in states.iter_mut() {
+            let Some(dead_at) = &mut peer.dead_at else { continue };
+            if !has_majority || linked.contains(&peer.member) {
+                let latest = peer.disconnected_at + timeouts.node_dead(false);
+                *dead_at = (now + timeouts.node_dead(true)).max(*dead_at).min(latest);
+            }
+            if *dead_at <= now {
+                peer.dead_at = None;
+                report(peer.member);
+            }
         }
     }
 

@@ -17,6 +17,7 @@ mod tests;
 mod version_1;
 
 use bytes::Bytes;
+use cluster::MemberId;
 use inboxes::{Event, ExchangeStateSync, FeatureLevel, Progress, Request, ShardAddress};
 use queue::{Batch, ConsumerSpec, Holding, Message, Op, QueueId};
 use topology::{ExchangeState, ShardId};
@@ -106,6 +107,8 @@ pub enum NodeMessage {
         free_bytes: Option<u64>,
         /// The sender is configured as a standby. It is sent only together with `free_bytes`.
         is_standby: bool,
+        /// The nodes to which the sender has a link. They are sent only together with `free_bytes`.
+        links: Vec<MemberId>,
     },
     /// A message for the consumer that takes direct replies under this key.
     DirectReply { key: [u8; 22], message: Message },
@@ -181,7 +184,7 @@ impl NodeMessage {
                 out.byte(4);
                 out.shared(announcement);
             }
-            Self::NodeStatus { run, alarms, level, others, histories, has_data, free_bytes, is_standby } => {
+            Self::NodeStatus { run, alarms, level, others, histories, has_data, free_bytes, is_standby, links } => {
                 out.byte(5);
                 out.number(*run);
                 let bits = LEVEL_BITS.iter().filter(|(lowest, _)| level >= lowest);
@@ -202,8 +205,10 @@ impl NodeMessage {
                         out.flag(*has_data);
                     }
                     free_bytes.iter().for_each(|&bytes| out.number(bytes));
-                    if *is_standby && free_bytes.is_some() {
-                        out.flag(true);
+                    if free_bytes.is_some() {
+                        out.flag(*is_standby);
+                        out.number(links.len().min(MAX_NODES) as u64);
+                        links.iter().take(MAX_NODES).for_each(|member| out.number(member.raw()));
                     }
                 }
             }
@@ -394,7 +399,9 @@ fn read_status(input: &mut Reader<'_>) -> Read<NodeMessage> {
     let has_data = !input.rest.is_empty() && input.byte()? == 1;
     let free_bytes = if input.rest.is_empty() { None } else { Some(input.number()?) };
     let is_standby = !input.rest.is_empty() && input.byte()? == 1;
-    Some(NodeMessage::NodeStatus { run, alarms, level, others, histories, has_data, free_bytes, is_standby })
+    let count = if input.rest.is_empty() { 0 } else { input.as_::<usize>().filter(|count| *count <= MAX_NODES)? };
+    let links = (0..count).map(|_| MemberId::from_raw(input.number()?)).collect::<Read<_>>()?;
+    Some(NodeMessage::NodeStatus { run, alarms, level, others, histories, has_data, free_bytes, is_standby, links })
 }
 
 fn put_exchange_state(out: &mut Writer, state: &ExchangeState) {

@@ -125,6 +125,7 @@ fn messages() -> Vec<NodeMessage> {
             has_data: false,
             free_bytes: None,
             is_standby: false,
+            links: Vec::new(),
         },
         NodeMessage::DirectReply { key: [9; 22], message: Message::from_parts(b"\0\x01k", b"\0\0", b"body") },
         NodeMessage::Progress(Progress::Applied(7)),
