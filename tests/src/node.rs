@@ -28,6 +28,8 @@ const LOG: &str = "log";
 /// How a broker is started.
 #[derive(Clone, Debug, Default)]
 pub struct Setup {
+    /// The timeout for the ready line, if it differs from the default.
+    pub ready_timeout: Option<Duration>,
     /// The text of its configuration file (`rabbitmq.conf` format), if it has one.
     pub config: Option<String>,
     /// Its data directory; by default one that goes with the [`Node`].
@@ -406,7 +408,7 @@ fn run(directory: &TempDir, setup: &Setup) -> Result<(Child, SocketAddr, String)
     let mut process = command.spawn().unwrap_or_else(|error| panic!("{}: {error}", binary.display()));
 
     let ready = follow_output(&mut process, log);
-    match ready.recv_timeout(PATIENCE) {
+    match ready.recv_timeout(setup.ready_timeout.unwrap_or(PATIENCE)) {
         Ok((line, addr)) => Ok((process, addr, line)),
         Err(mpsc::RecvTimeoutError::Disconnected) => {
             // Standard output was closed: the process has ended, or is about to.

@@ -23,7 +23,7 @@ use crate::open_listeners::OpenListeners;
 use crate::phase::{Need, Phase};
 use crate::shutdown::Shutdown;
 use crate::start_errors::{failure, of_broker};
-use crate::supervisor::Claim;
+use crate::supervisor::{Claim, TimeSuperseded, is_restartable};
 use crate::{
     accept, definitions, expected_size, handover, listener_table, management_api, node_list, ordered_start,
     peer_discovery, reset_guard,
@@ -171,13 +171,14 @@ pub(crate) async fn run(
         ready = get_ready => ready,
         reason = broker.node().dismissed() => anyhow::bail!(reason),
         error = failure(&broker) => Err(error),
+        () = broker.node().time().superseded() => Err(TimeSuperseded.into()),
         () = shutdown.requested() => {
             broker.node().close().await;
             return Ok(());
         }
     };
-    if started.as_ref().is_err_and(|error| crate::start_errors::data_loss(error).is_some() || error.is::<Claim>()) {
-        // The supervisor moves the log's files, so its threads must have ended.
+    if started.as_ref().is_err_and(is_restartable) {
+        // The supervisor reopens or moves the log's files, so its threads must have ended.
         broker.node().close().await;
     }
     started?;

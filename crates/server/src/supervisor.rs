@@ -22,7 +22,7 @@ use tokio::sync::{Mutex, MutexGuard, watch};
 use tokio::task::JoinHandle;
 
 pub(crate) use self::reload::Reloader;
-use self::repair::TimeSuperseded;
+pub(crate) use self::repair::{TimeSuperseded, is_restartable};
 use self::stored::Stored;
 use crate::config::{Config, ListenAddress};
 use crate::ctl::{Control, Listener, Names};

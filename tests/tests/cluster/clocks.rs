@@ -9,7 +9,7 @@ use warrenmq_tests::clock::FakeClock;
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::methods::{consume, exchange_declare, publish, qos, queue_bind, queue_declare, table, text};
 use warrenmq_tests::mqtt::{self, Connect, Publish};
-use warrenmq_tests::{Node, Setup, Wire, With, eventually};
+use warrenmq_tests::{Node, PATIENCE, Setup, Starting, Wire, With, eventually};
 
 const HOUR_MS: i32 = 3_600_000;
 /// The error of a wrong clock. It exceeds every duration of the fixture.
@@ -212,6 +212,32 @@ fn a_node_whose_time_stays_ahead_adopts_the_time_of_nodes_that_have_restarted() 
     eventually("the node restarts", || cluster.node(0).log().contains("restarting to adopt their time"));
     eventually("it serves clients again", || cluster.node(0).ctl(&["await_startup"]).status.success());
     eventually("all nodes have one time", || !has_problem(cluster.node(1), "clock"));
+}
+
+#[test]
+fn a_node_adopts_an_earlier_time_during_its_startup_delay() {
+    let Some(clock) = FakeClock::new() else { return };
+    clock.set_error(DAY_SECONDS);
+    let (mut cluster, proxies) = Cluster::start_with_proxies("", |setup| clock.install(setup));
+    cluster.is_whole();
+    cluster.stop(0);
+    let logs = tempfile::tempdir().expect("a temporary directory");
+    let log = logs.path().join("node.log");
+    cluster.configure(0, &format!("listeners.startup_delay = 3600\nlog.file = {}", log.display()));
+    let delayed = Starting::begin(Setup { ready_timeout: Some(PATIENCE * 5), ..cluster.setup(0).clone() });
+    let has_logged = |text| std::fs::read_to_string(&log).is_ok_and(|log| log.contains(text));
+    eventually("the delay begins", || has_logged("waiting for listeners.startup_delay"));
+    (1..3).for_each(|number| proxies.sever(0, number));
+    (1..3).for_each(|number| cluster.kill(number));
+    clock.set_error(0);
+    (1..3).for_each(|number| cluster.configure(number, "cluster.full_restart_timeout = 500"));
+    (1..3).for_each(|number| cluster.begin_to_start(number));
+    (1..3).for_each(|number| cluster.start_one(number));
+    proxies.unblock(&[(0, 1), (1, 0), (0, 2), (2, 0)]);
+    eventually("the broker restarts", || has_logged("restarting to adopt their time"));
+    eventually("the delay begins again", || delayed.ctl(&["list_queues"]).1.contains("listeners.startup_delay"));
+    delayed.ctl(&["stop"]);
+    assert!(delayed.end().is_err(), "the node stops without having served clients");
 }
 
 /// Corrects a clock that is a day behind, and publishes through `node` before the cluster time has followed.

@@ -12,7 +12,7 @@ use crate::start_errors::data_loss;
 
 /// The reason why a broker restarts: other nodes use an earlier cluster time.
 #[derive(Debug)]
-pub(super) struct TimeSuperseded;
+pub(crate) struct TimeSuperseded;
 
 impl std::fmt::Display for TimeSuperseded {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -22,14 +22,17 @@ impl std::fmt::Display for TimeSuperseded {
 
 impl std::error::Error for TimeSuperseded {}
 
+/// Whether the supervisor tries to start another broker after this error.
+pub(crate) fn is_restartable(error: &anyhow::Error) -> bool {
+    data_loss(error).is_some() || error.is::<Claim>() || error.is::<TimeSuperseded>()
+}
+
 impl Supervisor {
     /// Watches the serving broker, and returns when it has to stop for good.
     pub(super) async fn supervise(&self) -> anyhow::Result<Infallible> {
         loop {
             let error = self.dismissed().await;
-            if error.is::<TimeSuperseded>() {
-                tracing::warn!("{error}; restarting to adopt their time, which closes all client connections");
-            } else if data_loss(&error).is_none() && !error.is::<Claim>() {
+            if !is_restartable(&error) {
                 return Err(error);
             }
             self.restart_after(error).await?;
@@ -55,6 +58,7 @@ impl Supervisor {
             return self.give_way_to(former).await;
         }
         if error.is::<TimeSuperseded>() {
+            tracing::warn!("{error}; restarting to adopt their time, which closes all client connections");
             return Ok(());
         }
         let Some(loss) = data_loss(&error) else { return Err(error) };
