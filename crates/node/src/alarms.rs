@@ -351,7 +351,9 @@ impl Alarms {
             return u64::MAX;
         }
         let log = store.log().usage();
-        let available = free_bytes.saturating_add(log.disk_bytes.saturating_sub(log.live_bytes));
+        // The size of the files in transit is an upper bound. They must neither set nor clear the alarm.
+        let transit_bytes = if self.driver.own_alarms() & DISK_SHORT == 0 { log.transit_bytes } else { 0 };
+        let available = free_bytes.saturating_add((log.disk_bytes + transit_bytes).saturating_sub(log.live_bytes));
         available.saturating_sub(file_bytes * WORKING_SPACE_FILES)
     }
 

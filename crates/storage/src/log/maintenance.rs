@@ -194,6 +194,7 @@ impl Log {
             return Ok(());
         }
         let pool = &shared.pool;
+        let _transit = pool.in_transit(leaving.iter().map(|file| u64::from(file.header.capacity)).sum());
         let mut free = Vec::new();
         for file in leaving {
             shared.reading.lock().forget(file.number());

@@ -271,6 +271,8 @@ pub struct GroupStatus {
 pub struct LogUsage {
     /// Bytes of all files in the log's directory.
     pub disk_bytes: u64,
+    /// An upper bound for the files that `disk_bytes` omits, because they are being created, recycled or deleted.
+    pub transit_bytes: u64,
     /// Bytes of the files that hold the log, without free and reserve files.
     pub log_bytes: u64,
     /// An estimate of the bytes that queues need ([`Log::retain`]). A shared message counts once.
@@ -479,12 +481,15 @@ impl Log {
 
     /// Sizes.
     pub fn usage(&self) -> LogUsage {
+        // A move can begin or end between the following reads.
+        let transit_bytes = self.shared.pool.transit_bytes();
         let free_bytes = self.shared.pool.bytes();
         let pending_bytes = self.shared.inbox.lock().pending_bytes;
         let state = self.shared.state.read();
         let log_bytes = state.log_bytes();
         LogUsage {
             disk_bytes: log_bytes + free_bytes,
+            transit_bytes: transit_bytes.max(self.shared.pool.transit_bytes()),
             log_bytes,
             live_bytes: state.files.values().map(LogFile::occupied).sum(),
             files: state.files.len(),

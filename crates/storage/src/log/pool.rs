@@ -45,7 +45,21 @@ pub(crate) struct Pool {
     pub(crate) extra_free_bytes: AtomicU64,
     /// Bytes that the log has written.
     written: AtomicU64,
+    /// The sum of all [`InTransit`].
+    transit_bytes: AtomicU64,
     waiting: Mutex<Waiting>,
+}
+
+/// Counts files that are neither in the pool nor in the log, until it is dropped.
+pub(crate) struct InTransit<'a> {
+    total: &'a AtomicU64,
+    bytes: u64,
+}
+
+impl Drop for InTransit<'_> {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.bytes, Ordering::SeqCst);
+    }
 }
 
 /// New files get zeros while the log writes less than one byte for so many of them: then the disk has time for it.
@@ -130,6 +144,7 @@ impl Pool {
             is_space_low: AtomicBool::new(false),
             extra_free_bytes: AtomicU64::new(0),
             written: AtomicU64::new(0),
+            transit_bytes: AtomicU64::new(0),
             waiting: Mutex::new(waiting),
         })
     }
@@ -283,6 +298,7 @@ impl Pool {
                     return Ok(());
                 }
             };
+            let _transit = self.in_transit(self.options.file_bytes.into());
             match self.make(kind, log_files()) {
                 Ok(free) => self.waiting.lock().of(kind).push(free),
                 // Space would not help.
@@ -305,7 +321,9 @@ impl Pool {
             waiting.fewest_free = keep;
             keep
         };
-        self.take_excess(keep).into_iter().try_for_each(|free| {
+        let excess = self.take_excess(keep);
+        let _transit = self.in_transit(excess.iter().map(|free| u64::from(free.capacity)).sum());
+        excess.into_iter().try_for_each(|free| {
             self.shrink(&free);
             self.remove(free)
         })
@@ -336,6 +354,17 @@ impl Pool {
 
     fn remove(&self, free: FreeFile) -> Result<(), StorageError> {
         self.fs.remove(&free.path).map_err(StorageError::io("remove", &free.path))
+    }
+
+    /// Counts files that are being created, recycled, deleted or added to the log.
+    pub(crate) fn in_transit(&self, bytes: u64) -> InTransit<'_> {
+        self.transit_bytes.fetch_add(bytes, Ordering::SeqCst);
+        InTransit { total: &self.transit_bytes, bytes }
+    }
+
+    /// See [`super::LogUsage::transit_bytes`].
+    pub(crate) fn transit_bytes(&self) -> u64 {
+        self.transit_bytes.load(Ordering::SeqCst)
     }
 
     /// Bytes on disk of all files here.

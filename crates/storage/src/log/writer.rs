@@ -416,7 +416,10 @@ impl Writer {
         self.stopped().map_or(Ok(()), Err)?;
         let frame = first_frame(&self.shared);
         self.shared.is_switching.store(true, Ordering::SeqCst);
+        let shared = Arc::clone(&self.shared);
+        let transit = shared.pool.in_transit(shared.options.file_bytes.into());
         let begun = self.next_file(critical, frame.bytes() + bytes).map(|free| self.begin_file(free));
+        drop(transit);
         self.shared.is_switching.store(false, Ordering::SeqCst);
         let left = match begun? {
             Ok(left) => left,
