@@ -87,7 +87,7 @@ impl Rejoin {
 /// Completes a committed switch, if there is one. Every step can be repeated.
 pub(crate) fn complete(dir: &Path) -> Result<(), StorageError> {
     let staged = dir.join(COMMITTED);
-    if !staged.exists() {
+    if !crate::store::has_marker(dir, COMMITTED)? {
         return Ok(());
     }
     let failed = || StorageError::io("move files in", dir);

@@ -275,10 +275,10 @@ impl Store {
 fn claim(fs: &dyn FileSystem, dir: &Path, accept_damage: bool) -> Result<(Box<dyn Lock>, Identity), StorageError> {
     fs.create_dir(dir).map_err(refusal("create", dir))?;
     let lock = fs.lock(&dir.join("lock")).map_err(refusal("lock", dir))?;
-    if dir.join(ERASING).exists() {
+    if has_marker(dir, ERASING)? {
         finish_erasing(dir).map_err(io("empty", dir))?;
     }
-    if dir.join(RETIRING).exists() {
+    if has_marker(dir, RETIRING)? {
         retire(dir).map_err(io("empty", dir))?;
     }
     rejoin::complete(dir)?;
@@ -370,7 +370,7 @@ pub fn is_leaving(dir: &Path) -> bool {
 /// Whether the node has not completed a repair at startup. Its segments and its quarantine can have messages that its log lacks.
 #[must_use]
 pub fn is_repairing(dir: &Path) -> bool {
-    dir.join(PENDING_REPAIR).exists()
+    has_marker(dir, PENDING_REPAIR).unwrap_or(true)
 }
 
 /// Notes in a data directory whether its node is leaving its cluster. Fails if the directory cannot be written.
@@ -411,9 +411,11 @@ pub fn mark_grown(dir: &Path, has_grown: bool) -> std::io::Result<()> {
 }
 
 /// Whether the node has not served clients yet, because its cluster is too small.
-#[must_use]
-pub fn is_awaiting_nodes(dir: &Path) -> bool {
-    dir.join(AWAITING_NODES).exists()
+///
+/// # Errors
+/// The marker cannot be looked up.
+pub fn is_awaiting_nodes(dir: &Path) -> Result<bool, StorageError> {
+    has_marker(dir, AWAITING_NODES)
 }
 
 /// Whether the node began without an operator's decision, so that it gives way to a cluster that lists it.
@@ -438,6 +440,12 @@ pub fn retired_files(dir: &Path, name: &str) -> Vec<PathBuf> {
     let mut files: Vec<PathBuf> = retired.map(|entry| entry.path().join(name)).filter(|path| path.exists()).collect();
     files.sort();
     files
+}
+
+/// Whether a marker exists. One that an I/O error hides would take effect at a later start, and then apply to newer data.
+pub(crate) fn has_marker(dir: &Path, name: &str) -> Result<bool, StorageError> {
+    let path = dir.join(name);
+    path.try_exists().map_err(io("look up", &path))
 }
 
 fn mark(dir: &Path, name: &str, is_so: bool) -> std::io::Result<()> {

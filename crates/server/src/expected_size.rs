@@ -35,9 +35,9 @@ pub(crate) fn prepare(config: &Config) -> anyhow::Result<()> {
 /// Returns when enough nodes have joined, or the cluster is in use. Calls `on_wait` if neither is true yet.
 ///
 /// # Errors
-/// The marker cannot be deleted.
+/// The marker cannot be looked up or deleted.
 pub(crate) async fn wait(config: &Config, broker: &Broker, on_wait: impl FnOnce()) -> anyhow::Result<()> {
-    if !broker::is_awaiting_nodes(&config.data_dir) {
+    if !broker::is_awaiting_nodes(&config.data_dir)? {
         return Ok(());
     }
     let needed = majority(config);
@@ -64,7 +64,7 @@ pub(crate) async fn wait(config: &Config, broker: &Broker, on_wait: impl FnOnce(
 
 /// Returns when another cluster lists a node that has never served clients. The nodes that wait with it give way too.
 pub(crate) async fn claimed(config: &Config, broker: &Broker) -> Claim {
-    if !broker::is_awaiting_nodes(&config.data_dir) {
+    if !broker::is_awaiting_nodes(&config.data_dir).unwrap_or(false) {
         return std::future::pending().await;
     }
     Claim(broker.node().membership().former_cluster_of_unused().await)

@@ -249,3 +249,23 @@ fn a_single_node_gives_up_a_file_that_it_cannot_open_only_if_that_is_accepted_an
     assert!(fs::read(segment.with_extension("damaged")).ok() == Some(contents));
     assert_has_all(&node, "stream", COUNT);
 }
+
+/// A later start would find the marker, and would remove the messages that the node has confirmed since.
+#[test]
+fn a_node_does_not_serve_clients_while_an_io_error_hides_a_marker() {
+    let Some(mut faults) = DiskFaults::new() else { return };
+    let mut setup = Setup::default();
+    faults.attach(&mut setup);
+    let mut node = Node::start_as(setup.clone());
+    node.kill();
+    for name in ["erasing", "retiring", "rejoin", "awaiting-nodes"] {
+        let marker = node.data_dir().join(name);
+        fs::write(&marker, "").expect("the marker is created");
+        faults.fail_lookup(&marker);
+        let refusal = node.restart_as(setup.clone()).expect_err(name);
+        assert!(refusal.reason().contains(name), "{}", refusal.reason());
+        faults.clear_bad_blocks();
+        fs::remove_file(marker).expect("the marker exists");
+    }
+    node.restart_as(setup).expect("the node starts");
+}

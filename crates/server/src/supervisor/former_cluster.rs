@@ -113,7 +113,7 @@ impl Supervisor {
             return self.rejoin(former);
         }
         // Another node may have joined in the meantime, and would be left with the data and without a majority.
-        let is_awaiting = broker::is_awaiting_nodes(&self.config.data_dir);
+        let is_awaiting = broker::is_awaiting_nodes(&self.config.data_dir)?;
         if !matches!(&*state, State::Stopped(stored) if is_awaiting || stored.others.is_empty()) {
             return Ok(());
         }
