@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
-use std::io::{BufRead as _, Read as _, Write as _};
+use std::io::{BufRead as _, Read as _, Write};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -65,15 +65,50 @@ pub(crate) struct RecoverArgs {
 /// # Errors
 /// The node is running or has no data, the cluster needs no recovery, or the operator did not confirm.
 pub(crate) fn run(args: &RecoverArgs) -> anyhow::Result<()> {
-    let (settings, mut addresses) = load_settings(args)?;
+    let (settings, addresses) = load_settings(args)?;
     let mut out = std::io::stdout();
     writeln!(out, "Data directory: {}\n", settings.data_dir.display())?;
-    match recovery::inspect(&settings).map_err(StartError::of_replica) {
+    examine(args, &settings, addresses.clone(), &mut out)?;
+    writeln!(out, "{CONSEQUENCES}")?;
+    if args.dry_run {
+        return Ok(writeln!(out, "Dry run: nothing was changed.")?);
+    }
+    if !args.yes {
+        write!(out, "Make this node the only cluster member? Type 'yes' to continue: ")?;
+        out.flush()?;
+        let mut answer = Vec::new();
+        let read = std::io::stdin().lock().take(MAX_ANSWER_BYTES).read_until(b'\n', &mut answer);
+        read.context("cannot read the answer")?;
+        let answer = text_input::decode_lossy(&answer);
+        writeln!(out)?;
+        ensure!(answer.trim() == "yes", "recovery was not confirmed, and nothing was changed. In a script, pass --yes");
+        // The other members may have returned while the prompt was open.
+        examine(args, &settings, addresses, &mut std::io::sink())?;
+    }
+    recovery::begin(&settings).context("cannot mark the node for recovery")?;
+    supervisor::remove_marker(&settings.data_dir);
+    Ok(writeln!(
+        out,
+        "Start this node to complete the recovery. Then start the replacement nodes with empty data directories."
+    )?)
+}
+
+/// Writes the report on this copy and its peers.
+///
+/// # Errors
+/// Why the node must not be recovered.
+fn examine(
+    args: &RecoverArgs,
+    settings: &Settings,
+    mut addresses: Vec<String>,
+    out: &mut impl Write,
+) -> anyhow::Result<()> {
+    match recovery::inspect(settings).map_err(StartError::of_replica) {
         Ok(copy) => {
             let others = copy.members.iter().filter(|member| member.id != copy.me);
             let listed = addresses.iter().collect::<BTreeSet<_>>().len();
             addresses.extend(others.map(|member| member.address.clone()));
-            let peers = probe(&settings, Some(copy.cluster), addresses, &copy.members)?;
+            let peers = probe(settings, Some(copy.cluster), addresses, &copy.members)?;
             writeln!(out, "{}", report(&copy, peers.running()))?;
             peers.check_identified()?;
             let running = peers.running().unwrap_or_default();
@@ -91,9 +126,9 @@ pub(crate) fn run(args: &RecoverArgs) -> anyhow::Result<()> {
                 "The data is corrupt, so its age is unknown: {corruption}\n\
                  After the recovery, start the node once with --accept-damage. It then logs what is lost.\n"
             )?;
-            let (cluster, stored) = recovery::known_peers(&settings);
+            let (cluster, stored) = recovery::known_peers(settings);
             addresses.extend(stored);
-            let peers = probe(&settings, cluster, addresses, &[])?;
+            let peers = probe(settings, cluster, addresses, &[])?;
             peers.check_identified()?;
             ensure!(
                 peers.running().is_none_or(<[_]>::is_empty),
@@ -105,26 +140,7 @@ pub(crate) fn run(args: &RecoverArgs) -> anyhow::Result<()> {
             return Err(error).context("cannot open the data directory; if the node is running, stop it first");
         }
     }
-    writeln!(out, "{CONSEQUENCES}")?;
-    if args.dry_run {
-        return Ok(writeln!(out, "Dry run: nothing was changed.")?);
-    }
-    if !args.yes {
-        write!(out, "Make this node the only cluster member? Type 'yes' to continue: ")?;
-        out.flush()?;
-        let mut answer = Vec::new();
-        let read = std::io::stdin().lock().take(MAX_ANSWER_BYTES).read_until(b'\n', &mut answer);
-        read.context("cannot read the answer")?;
-        let answer = text_input::decode_lossy(&answer);
-        writeln!(out)?;
-        ensure!(answer.trim() == "yes", "recovery was not confirmed, and nothing was changed. In a script, pass --yes");
-    }
-    recovery::begin(&settings).context("cannot mark the node for recovery")?;
-    supervisor::remove_marker(&settings.data_dir);
-    Ok(writeln!(
-        out,
-        "Start this node to complete the recovery. Then start the replacement nodes with empty data directories."
-    )?)
+    Ok(())
 }
 
 /// The node's settings, and the configured addresses of its peers.

@@ -1,6 +1,6 @@
 //! `warrenmq recover`, and what happens to the other members afterwards. `tests/docs` runs the runbook itself.
 
-use std::io::Read as _;
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -85,6 +85,29 @@ fn recovery_is_refused_unless_it_is_needed_and_confirmed() {
     // None of these commands has changed the node.
     cluster.start_missing();
     cluster.is_whole();
+}
+
+#[test]
+fn a_majority_that_returns_during_the_prompt_prevents_the_recovery() {
+    let mut cluster = Cluster::start();
+    cluster.is_whole();
+    await_recorded_address(&cluster);
+    (0..3).for_each(|number| cluster.kill(number));
+    let peers = NAMES.into_iter().enumerate().map(|(number, name)| format!("{name}={}", cluster.address(number)));
+    let secret = cluster.setup(0).arguments.iter().skip_while(|word| *word != "--cluster-secret-file").take(2);
+    let mut command = Command::new(binary());
+    command.args(["recover", "--peers", &peers.collect::<Vec<_>>().join(","), "--data-dir"]);
+    command.arg(data_dir(&cluster, 0)).args(secret).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut process = command.spawn().expect("the binary runs");
+    let mut report = BufReader::new(process.stdout.take().expect("a pipe")).lines().map_while(Result::ok);
+    assert!(report.any(|line| line.contains("Recovery keeps all data")), "the first check passes");
+
+    (1..3).for_each(|number| cluster.configure(number, "cluster.full_restart_timeout = 500"));
+    cluster.begin_to_start(2);
+    (1..3).for_each(|number| cluster.start_one(number));
+    process.stdin.take().expect("a pipe").write_all(b"yes\n").expect("the command reads its input");
+    let output = process.wait_with_output().expect("the command ends");
+    assert_refused((output.status.success(), String::from_utf8_lossy(&output.stderr).into()), "no recovery is needed");
 }
 
 #[test]
