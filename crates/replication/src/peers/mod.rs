@@ -396,8 +396,7 @@ impl Peers {
         }
         let (has_majority, now, timeouts) = (has_majority(), self.now(), self.timeouts());
         let mut states = self.states.write();
-        let linked: BTreeSet<MemberId> =
-            states.iter().filter(|peer| peer.is_up).flat_map(|peer| &peer.links).copied().collect();
+        let linked: BTreeSet<MemberId> = reported_links(&states).collect();
         for peer in states.iter_mut() {
             let Some(dead_at) = &mut peer.dead_at else { continue };
             if !has_majority || linked.contains(&peer.member) {
@@ -427,8 +426,15 @@ impl Peers {
         let peers = self.states.read();
         match peers.iter().find(|peer| peer.member.raw() == owner.member) {
             Some(peer) if peer.is_up => peer.incarnation != 0 && peer.incarnation != owner.run,
+            // Only the connection to this node is down, so the owner can still serve its queues.
+            _ if reported_links(&peers).any(|member| member.raw() == owner.member) => false,
             Some(peer) => peer.dead_at.is_none() && (peer.incarnation != 0 || had_time_to_connect),
             None => had_time_to_connect,
         }
     }
+}
+
+/// The nodes to which a connected node has a link.
+fn reported_links(states: &[PeerState]) -> impl Iterator<Item = MemberId> {
+    states.iter().filter(|peer| peer.is_up).flat_map(|peer| &peer.links).copied()
 }
