@@ -1,12 +1,13 @@
-//! Restores of streams that the broker publishes to, or that have a `max-age`.
+//! Restores of streams that the broker publishes to, or that have a `max-age` or large chunks.
 
+use amq_protocol::protocol::{BasicProperties, tx};
 use amq_protocol::types::FieldTable;
-use warrenmq_tests::methods::{exchange_bind, exchange_unbind, queue_bind, table, text};
+use warrenmq_tests::methods::{exchange_bind, exchange_unbind, publish, queue_bind, table, text};
 use warrenmq_tests::{Node, Wire, eventually};
 
 use crate::failures::interrupt_restore;
 use crate::safeguards::back_up;
-use crate::{declare, fails, fill, restore, succeeds};
+use crate::{body, declare, fails, fill, restore, succeeds};
 
 const EVENTS: &str = "amq.rabbitmq.event";
 const REPLACE: [&str; 2] = ["--if-exists", "replace"];
@@ -91,4 +92,19 @@ fn a_backup_older_than_max_age_is_reported() {
     assert!(warns(&[]));
     target.ctl_ok(&["set_policy", "keep", "^s$", r#"{"max-age": "1D"}"#]);
     assert!(!warns(&REPLACE));
+}
+
+/// The messages of this transaction form one chunk.
+#[test]
+fn a_chunk_of_small_messages_can_exceed_max_message_size() {
+    let node = Node::start_with("max_message_size = 8000\n");
+    declare(&node, "s", table([("x-queue-type", text("stream"))]));
+    let mut client = Wire::open(&node);
+    client.call(tx::Select {});
+    for number in 0..100 {
+        client.publish_with(publish("", "s"), BasicProperties::default(), body(number, 8000));
+    }
+    client.call(tx::Commit {});
+    succeeds(restore(&node, &back_up(&node), &REPLACE));
+    assert_eq!(node.ctl_ok(&["export_stream", "s"]).lines().count(), 100);
 }

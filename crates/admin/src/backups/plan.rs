@@ -64,9 +64,12 @@ impl Admin {
         record.location.is_durable() && (plan.is_import || record.id.is_stream() == (entry.kind == QueueKind::Stream))
     }
 
-    /// The longest block that fits into a log entry.
-    pub(super) fn max_block_bytes(&self) -> u64 {
-        self.node.settings().max_message_bytes.saturating_add(BLOCK_BYTES as u64)
+    /// The longest block that this node accepts. A stream chunk can hold many messages, so `max_message_size` does not
+    /// bound it. A plan with a stream therefore gets at least the limit that every cluster can replicate.
+    pub(super) fn max_block_bytes(&self, plan: &RestorePlan) -> u64 {
+        let has_chunks = plan.manifest.queues.iter().any(|it| it.kind == QueueKind::Stream && !it.live.is_empty());
+        let chunk_bytes = if has_chunks { replication::MAX_MESSAGE_BYTES } else { 0 };
+        self.node.settings().max_message_bytes.max(chunk_bytes).saturating_add(BLOCK_BYTES as u64)
     }
 
     /// Checks what does not depend on the node's queues.
@@ -80,7 +83,7 @@ impl Admin {
         check_relaxed(&self.node, has_stopped_link.then_some(STOPPED))?;
         let largest = plan.largest_block;
         ensure!(
-            u64::from(largest) <= self.max_block_bytes(),
+            u64::from(largest) <= self.max_block_bytes(plan),
             "a message has about {largest} bytes; raise max_message_size"
         );
         ensure!(!self.node.alarms().is_disk_short(), "the disk alarm is set; free disk space first");

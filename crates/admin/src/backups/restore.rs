@@ -188,7 +188,7 @@ impl Admin {
         let _ = connection.send(Kind::Control, serde_json::to_vec(&report)?).await;
 
         let (sender, blocks) = mpsc::channel(MAX_QUEUED_BLOCKS);
-        let (node, max_bytes) = (Arc::clone(&self.node), self.max_block_bytes());
+        let (node, max_bytes) = (Arc::clone(&self.node), self.max_block_bytes(&plan));
         let (created_ms, is_import) = (plan.manifest.created_ms, plan.is_import);
         let shift_ms = batches::handover_shift_ms(plan.if_exists, created_ms);
         let source = Source { targets, created_ms, is_import, shift_ms };
