@@ -174,3 +174,28 @@ fn spreading_corruption_reuses_the_last_name() {
     assert!(is_incomplete(backup(&node, &path, &[])).contains("replaces 'incomplete-100'"));
     assert_eq!(["", "-99", "-100"].map(|number| counts(&aside(number))[1]), [1, 1, 2].map(Some));
 }
+
+#[test]
+fn a_deleted_segment_does_not_prevent_the_backup_of_other_queues() {
+    let mut node = Node::start_with("message_log.file_size = 1MiB\n");
+    let files = |directory: &Path, extension: &str| {
+        let paths = fs::read_dir(directory).expect("a directory").flatten().map(|entry| entry.path());
+        Vec::from_iter(paths.filter(|path| path.extension().is_some_and(|it| it == extension)))
+    };
+    declare(&node, "old", FieldTable::default());
+    declare(&node, "new", FieldTable::default());
+    fill(&node, "old", 0..3, BYTES);
+    let log_files = files(&node.data_dir().join("log"), "log");
+    eventually("the messages have left the log", || {
+        fill(&node, "new", 0..10, 100_000);
+        node.ctl_ok(&["purge_queue", "new"]);
+        log_files.iter().all(|path| !path.exists())
+    });
+    // A node can still read a deleted file that it has open.
+    node.restart();
+    fill(&node, "new", 0..2, BYTES);
+    files(&node.data_dir().join("segments"), "segment").iter().for_each(|path| _ = fs::remove_file(path));
+    let path = node.directory().join("backup");
+    assert!(is_incomplete(backup(&node, &path, &[])).contains("lacks 3 corrupt messages of queue 'old'"));
+    assert_eq!(counts(&path), [Some(2), Some(3)]);
+}

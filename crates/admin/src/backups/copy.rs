@@ -297,7 +297,8 @@ fn send_queues(entries: &[QueueEntry], sources: &[Messages], output: &mut Output
             continue;
         }
         let messages = match read(output.node, *group, entry, chunk) {
-            Err(error) if error.damage().is_some() => Vec::new(),
+            // The files are pinned, so one that is still missing after the retry was deleted outside the node.
+            Err(error) if error.damage().is_some() || matches!(error, StorageError::Gone { .. }) => Vec::new(),
             result => result.with_context(|| format!("cannot read {entry}"))?,
         };
         let block = blocks.entry(queue).or_insert_with(|| Builder::new(Kind::Messages, entry.id));
