@@ -22,7 +22,6 @@ mod spooled_prefix;
 mod stomp;
 mod suspended_output;
 mod task;
-mod traffic;
 mod waiting_deliveries;
 
 pub use self::mqtt::publish_wills;

@@ -18,9 +18,9 @@ use std::time::{Duration, Instant};
 
 use inboxes::{ConnectionHandle, Event, ServeNow};
 use parking_lot::{Mutex, MutexGuard};
+use replication::{Guest, LogHost, Traffic};
 use runtime::{DisconnectWatch, pool};
 use tokio::io::{AsyncRead, ReadBuf};
-use tokio::runtime::Handle;
 use tokio::sync::SemaphorePermit;
 use tokio::time::Sleep;
 
@@ -28,7 +28,6 @@ use crate::connection::Connection;
 use crate::protocol::{Phase, Protocol};
 use crate::socket::{AtOnce, Socket, Transmit};
 use crate::spooled_input::SpooledInput;
-use crate::traffic::Traffic;
 
 /// The turns after which a busy connection yields to other tasks.
 const TURNS_PER_POLL: usize = 16;
@@ -73,8 +72,6 @@ impl<P: Protocol> SharedTask<P> {
             is_in_turn: false,
             has_ended: false,
             traffic: Traffic::default(),
-            is_hosted: false,
-            moves: 0,
         })));
         let is_first = handle.task.set(Arc::downgrade(&task) as Weak<dyn ServeNow>).is_ok();
         debug_assert!(is_first, "a connection has one task");
@@ -84,7 +81,7 @@ impl<P: Protocol> SharedTask<P> {
     /// Serves the client until it disconnects or turns out to be long-lived, and returns whether it has disconnected. `permit` is
     /// released after the handshake.
     pub(crate) async fn run_briefly(&self, permit: SemaphorePermit<'_>) -> bool {
-        let (mut permit, mut polls) = (Some(permit), 0);
+        let (mut permit, mut polls, host) = (Some(permit), 0, self.log_host());
         poll_fn(|context| {
             let mut task = self.0.lock();
             if task.poll(context).is_ready() {
@@ -94,60 +91,24 @@ impl<P: Protocol> SharedTask<P> {
                 permit = None;
             }
             polls += 1;
-            if polls < BRIEF_POLLS && !task.wants_host() { Poll::Pending } else { Poll::Ready(false) }
+            if polls < BRIEF_POLLS && !host.admits(&mut *task) { Poll::Pending } else { Poll::Ready(false) }
         })
         .await
     }
 
     /// Moves the socket to the current runtime, and serves the client until it disconnects.
     pub(crate) async fn run(self: Arc<Self>) {
-        loop {
-            {
-                let mut task = self.0.lock();
-                (task.moves, task.is_hosted) = (task.moves.wrapping_add(1), false);
-                task.move_here();
-            }
-            let poll = |context: &mut Context<'_>| {
-                let mut task = self.0.lock();
-                match task.poll(context) {
-                    Poll::Pending if !task.wants_host() => Poll::Pending,
-                    polled => Poll::Ready(polled.is_ready()),
-                }
-            };
-            if poll_fn(poll).await {
-                return;
-            }
-            // Most connections never get here, so the future is not part of their task.
-            Box::pin(self.run_hosted()).await;
-        }
+        self.log_host().serve(&self).await;
     }
 
-    /// Lets the log thread serve the client, until it disconnects, its traffic changes, or it is evicted.
-    async fn run_hosted(self: &Arc<Self>) {
-        let (host, moves) = {
-            let task = self.0.lock();
-            (Arc::clone(task.connection.session.node().groups().log_host()), task.moves)
-        };
-        let (this, workers) = (Arc::downgrade(self), Handle::current());
-        let hosted = poll_fn(move |context| {
-            let Some(this) = this.upgrade() else { return Poll::Ready(()) };
-            let mut task = this.0.lock();
-            if task.moves != moves {
-                return Poll::Ready(());
-            }
-            if !std::mem::replace(&mut task.is_hosted, true) {
-                task.move_here();
-            }
-            // The tasks that the session spawns must not depend on the log thread.
-            let _workers = workers.enter();
-            if task.poll(context).is_pending() && task.traffic.is_still_light() {
-                Poll::Pending
-            } else {
-                Poll::Ready(())
-            }
-        });
-        host.run(hosted).await;
-        self.0.lock().traffic.end_hosting();
+    fn log_host(&self) -> Arc<LogHost> {
+        Arc::clone(self.0.lock().connection.session.node().groups().log_host())
+    }
+}
+
+impl<P: Protocol> AsRef<Mutex<ConnectionTask<P>>> for SharedTask<P> {
+    fn as_ref(&self) -> &Mutex<ConnectionTask<P>> {
+        &self.0
     }
 }
 
@@ -167,7 +128,7 @@ impl<P: Protocol> ServeNow for SharedTask<P> {
     }
 }
 
-struct ConnectionTask<P: Protocol> {
+pub(crate) struct ConnectionTask<P: Protocol> {
     /// `None` only if moving it to another runtime has failed.
     stream: Option<Socket>,
     connection: Connection<P>,
@@ -187,9 +148,6 @@ struct ConnectionTask<P: Protocol> {
     is_in_turn: bool,
     has_ended: bool,
     traffic: Traffic,
-    is_hosted: bool,
-    /// Counts the moves to the workers. A hosted task that sees another count has been evicted.
-    moves: u32,
 }
 
 /// Releases what the connection holds, also after a panic.
@@ -207,8 +165,7 @@ impl<P: Protocol> Drop for ConnectionTask<P> {
     }
 }
 
-impl<P: Protocol> ConnectionTask<P> {
-    /// Registers the socket and the timer with the current runtime. After a failure, the next poll ends the connection.
+impl<P: Protocol> Guest for ConnectionTask<P> {
     fn move_here(&mut self) {
         self.stream = self.stream.take().and_then(|stream| {
             let log = |error: &io::Error| {
@@ -231,13 +188,17 @@ impl<P: Protocol> ConnectionTask<P> {
         polled
     }
 
-    /// Whether to move to the log thread. The socket of a WebSocket would stay with the workers.
-    fn wants_host(&self) -> bool {
-        self.traffic.has_become_light()
-            && self.connection.session.node().groups().log_host().is_open()
-            && !matches!(self.stream, Some(Socket::Web(_)))
+    /// The socket of a WebSocket would stay with the workers.
+    fn is_movable(&self) -> bool {
+        !matches!(self.stream, Some(Socket::Web(_)))
     }
 
+    fn traffic(&mut self) -> &mut Traffic {
+        &mut self.traffic
+    }
+}
+
+impl<P: Protocol> ConnectionTask<P> {
     fn turns(&mut self, context: &mut Context<'_>) -> Poll<()> {
         for _ in 0..TURNS_PER_POLL {
             self.connection.session.set_now(Instant::now());
@@ -395,9 +356,7 @@ impl<P: Protocol> ConnectionTask<P> {
         if self.events.is_empty() {
             return false;
         }
-        if self.is_hosted {
-            self.traffic.count_handover();
-        }
+        self.traffic.count_handover();
         self.connection.take_events(&mut self.events);
         if self.events.capacity() > KEEP_EVENTS {
             self.events = Vec::new();

@@ -91,7 +91,7 @@ impl Node {
         let mut run = [0; 8];
         getrandom::fill(&mut run).map_err(|error| StartError::Links(error.to_string()))?;
         let node = Self::assemble(settings, wanted, store, u64::from_le_bytes(run).max(1), admin_requests)?;
-        writer.set_tenant(node.groups().log_host().tenant(node.peers(), node.shards.table()));
+        writer.set_tenant(node.groups().log_host().tenant(node.shards.table()));
         node.store.start(writer)?;
         abort_on_panic::spawn(watch(Arc::clone(&node.alarms)));
         if let Some((listener, credentials)) = links {

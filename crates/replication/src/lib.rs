@@ -8,7 +8,7 @@
 //! | [`ClusterTime`] | Agrees on the time with the other nodes |
 //! | [`Membership`] | Formation, joining, placement, removal and recovery |
 //! | [`Groups`] | Runs the turns of [`cluster::Node`]; a [`GroupHandle`] gives access to one group |
-//! | [`LogHost`] | Runs lightly loaded client connections on the log thread |
+//! | [`LogHost`] | Runs lightly loaded connections on the log thread |
 //! | [`Peers`] | This node's identity, and the liveness and feature levels of the others; sends messages and requests |
 //! | [`ShardTable`], [`MetadataHandle`] | The mailboxes of the shards and of the metadata task |
 
@@ -35,7 +35,7 @@ pub use former_cluster::FormerCluster;
 pub use groups::{ClosedGroup, GroupHandle, Groups, INCOMING_GROUP_OFFSET, MAX_MESSAGE_BYTES};
 pub use inboxes::FeatureLevel;
 pub use link_tls::{LinkIdentity, LinkTls};
-pub use log_host::LogHost;
+pub use log_host::{Guest, LogHost, SentTo, Traffic};
 pub use membership::invitation::{Caller, asked_to_join};
 pub use membership::joining::{JoinError, RunningNode, check_join, join_cluster, member_among_peers, running_nodes};
 pub use membership::quorum_check::{HealthyCluster, QuorumCheck, QuorumError};

@@ -11,7 +11,7 @@ use cluster::link::{Role, Secret};
 use parking_lot::Mutex;
 use tls::client::TlsOptions;
 use tls::{Cipher, ClientVerifier, files, identity, provider};
-use tokio::net::TcpStream;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::version::TLS13;
@@ -116,12 +116,12 @@ impl Tls {
     }
 
     /// Runs the TLS handshake, and binds the secret to the session.
-    pub(crate) async fn wrap(
+    pub(crate) async fn wrap<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
-        socket: TcpStream,
+        socket: S,
         role: Role,
         secret: &Secret,
-    ) -> std::io::Result<(TlsStream<TcpStream>, Secret)> {
+    ) -> std::io::Result<(TlsStream<S>, Secret)> {
         let Configs { connector, acceptor } = self.configs();
         let stream = match role {
             // The name is not verified.

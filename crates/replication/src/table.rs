@@ -68,8 +68,9 @@ pub struct InlineLimits {
 
 /// The log thread's interface to a replica.
 pub trait InlineTurn: Any + Send + Sync {
-    /// Runs the replica's turn on this thread if the replica is idle and the turn is within `limits`. Otherwise wakes its task.
-    fn take_turn(&self, inbox: &Mailbox<ShardInput>, runtime: &Handle, limits: InlineLimits);
+    /// Runs the replica's turn on this thread if the replica is idle and the turn is within `limits`. Otherwise wakes its task,
+    /// and returns `false`.
+    fn take_turn(&self, inbox: &Mailbox<ShardInput>, runtime: &Handle, limits: InlineLimits) -> bool;
 }
 
 /// A leader's status message.

@@ -54,4 +54,4 @@ pub use request::{
     AddedAnnotations, AlarmPolicy, BindingSpec, Credentials, DeclareMode, DeleteQueueSpec, ExchangeSpec, KeyAlias,
     OpenSpec, Options, PublishOptions, QueueSpec, SubscribeSpec, Tags, TimeoutPolicy,
 };
-pub use session::{SentTo, Session};
+pub use session::Session;

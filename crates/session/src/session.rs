@@ -13,6 +13,7 @@ use inboxes::{ConnectionHandle, Description, Event, MetadataInput, ProtocolKind}
 use metadata::{Happened, Vhost};
 use node::Node;
 use queue::{Activity, Message, Outcome, PublishIdentity, Token};
+use replication::SentTo;
 use shards::Record;
 use tls::TlsSession;
 use topology::auth::{Permission, Resource, User};
@@ -67,15 +68,6 @@ pub struct Session {
     resumed_at: Duration,
     sent_to: SentTo,
     activity: Activity,
-}
-
-/// The kinds of shards that a session has sent batches to.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SentTo {
-    /// A shard with a log.
-    pub durable: bool,
-    /// A shard in the memory of a node.
-    pub transient: bool,
 }
 
 /// Creation and inspection.

@@ -119,6 +119,11 @@ impl ReplicaState {
         }
     }
 
+    pub(crate) fn is_snapshot_due(&self) -> bool {
+        let snapshots = &self.snapshots;
+        !snapshots.is_storing && (snapshots.is_due || snapshots.applied_bytes > SNAPSHOT_INTERVAL_BYTES)
+    }
+
     fn release_after_snapshot(&mut self, releases: Vec<Release>, guard: Guard) {
         self.snapshots.obsolete.push((releases, guard));
         self.snapshots.is_due = true;
@@ -285,10 +290,10 @@ impl ReplicaState {
 
     /// Starts to store a snapshot in the background. A [`ReplicaInput::SnapshotStored`] follows.
     pub(crate) fn store_snapshot_if_due(&mut self) {
+        let is_due = self.is_snapshot_due();
         let Self { snapshots, id, applied, .. } = self;
-        let (id, applied, is_due) =
-            (*id, *applied, snapshots.is_due || snapshots.applied_bytes > SNAPSHOT_INTERVAL_BYTES);
-        if !is_due || snapshots.is_storing || applied == 0 || self.is_stopped {
+        let (id, applied) = (*id, *applied);
+        if !is_due || applied == 0 || self.is_stopped {
             return;
         }
         // The state can lack the effects of an applied entry, so the next start must replay the log.

@@ -63,6 +63,13 @@ impl PeerMessage {
         let (first, _) = messages.first()?;
         messages.iter().all(|(group, _)| group == first).then_some(*first)
     }
+
+    /// Whether the message appends or acknowledges entries of a group that `is_wanted` accepts.
+    pub fn replicates(&self, is_wanted: impl Fn(GroupId) -> bool) -> bool {
+        let Self::Raft(messages) = self else { return false };
+        let kinds = [MessageType::MsgAppend, MessageType::MsgAppendResponse];
+        messages.iter().any(|(group, message)| is_wanted(*group) && kinds.contains(&message.get_msg_type()))
+    }
 }
 
 impl LockedGroup<'_> {

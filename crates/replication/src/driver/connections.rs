@@ -7,15 +7,16 @@ use std::time::Duration;
 
 use cluster::MemberId;
 use cluster::formation::Id;
-use cluster::link::{Established, HandshakeError, Inbox, Local, Role, Secret};
+use cluster::link::{Established, HandshakeError, Local, Role, Secret};
 use cluster::wire::{Class, encode_user};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::Driver;
+use super::receiver::SharedReceiver;
 use crate::former_cluster::FormerCluster;
 use crate::transport::{
     CloseOnDrop, Credentials, HANDSHAKE_TIMEOUT, Link, LinkError, Listeners, Reader, Side, Writer, handshake,
@@ -201,7 +202,7 @@ impl Driver {
         secret: Secret,
     ) {
         let (reader, writer) = tokio::io::split(stream);
-        let (mut reader, mut writer): (Reader, Writer) = (Box::new(reader), Box::new(writer));
+        let (mut reader, mut writer): (Reader, Writer) = (Reader::new(reader, None), Box::new(writer));
         let local = self.identity(self.membership.formation().cluster_id());
         let result =
             timeout(HANDSHAKE_TIMEOUT, handshake(&mut reader, &mut writer, Side::Node(role), local, secret)).await;
@@ -211,13 +212,7 @@ impl Driver {
     }
 
     /// Returns whether the link has ended because the peer belongs to another cluster.
-    async fn run_link(
-        self: Arc<Self>,
-        mut reader: Reader,
-        writer: Writer,
-        role: Role,
-        established: Established,
-    ) -> bool {
+    async fn run_link(self: Arc<Self>, reader: Reader, writer: Writer, role: Role, established: Established) -> bool {
         let member = MemberId::of(established.node);
         let initiator = if role == Role::Connector { self.peers.node_id() } else { established.node };
         let link = Link::new(initiator, writer);
@@ -227,71 +222,25 @@ impl Driver {
             return false;
         }
         let mut writing = tokio::spawn(Arc::clone(&link).write());
-        let mut inbox = Inbox::default();
-        inbox.input(&established.rest);
-        let mut is_same_cluster = None;
-        let closed_by_peer = loop {
-            if self.receive_all(&established, &mut inbox, &mut is_same_cluster).is_none() {
-                tracing::error!(
-                    node = established.name,
-                    "cannot decode an inter-node message; closing the inter-node connection"
-                );
-                break false;
-            }
-            if is_same_cluster == Some(false) {
-                break false;
-            }
-            let mut space = inbox.space();
-            tokio::select! {
-                biased;
-                read = timeout(self.peers.timeouts().silence(), reader.read_buf(&mut space)) => match read {
-                    Ok(Ok(0) | Err(_)) => break true,
-                    Ok(Ok(_)) => {}
-                    // A running node sends its status every second.
-                    Err(_) => break false,
-                },
-                _ = &mut writing => break !link.is_closed(),
-            }
-        };
+        let receiver = SharedReceiver::new(Arc::clone(&self), Arc::clone(&link), established.clone(), reader);
+        let (closed_by_peer, is_other_cluster) = receiver.end(tokio::select! {
+            biased;
+            () = self.groups.log_host().serve(&receiver) => false,
+            // A running node sends its status every second.
+            () = receiver.silence(self.peers.timeouts().silence()) => false,
+            _ = &mut writing => !link.is_closed(),
+        });
         link.close();
         writing.abort();
         drop(socket_guard);
         self.link_down(&link, &established, closed_by_peer);
         // A dismissal can make a node without data join the peer's cluster.
-        let is_foreign = is_same_cluster == Some(false) && self.membership.is_in_same_cluster(member) != Some(true);
+        let is_foreign = is_other_cluster && self.membership.is_in_same_cluster(member) != Some(true);
         if is_foreign && is_first_contact {
             // Its status preceded its cluster ID. A node that has met a peer would no longer count as provisional.
             self.peers.forget_level(member);
             self.membership.restart_guard().forget_history(member);
         }
         is_foreign
-    }
-
-    /// Handles all complete messages. Returns `None` if one is malformed.
-    ///
-    /// A node without a cluster passes every handshake, and can then join another cluster than its peer's. The link is therefore checked
-    /// until `is_same_cluster` is known. Only a dismissal is accepted from another cluster.
-    fn receive_all(&self, peer: &Established, inbox: &mut Inbox, is_same_cluster: &mut Option<bool>) -> Option<()> {
-        let (from, node) = (MemberId::of(peer.node), peer.node);
-        while let Some((class, bytes)) = inbox.next_message().ok()? {
-            if is_same_cluster.is_none() {
-                *is_same_cluster = self.membership.is_in_same_cluster(from);
-                match *is_same_cluster {
-                    Some(true) => _ = self.foreign_nodes.lock().remove(peer.name.as_str()),
-                    Some(false) => {
-                        if let Ok(cluster::wire::PeerMessage::User(body)) =
-                            cluster::wire::decode(&bytes, from, self.peers.me())
-                            && matches!(NodeMessage::decode(&body), Ok(NodeMessage::Forgotten))
-                        {
-                            self.membership.dismissal_received(from);
-                        }
-                        break;
-                    }
-                    None => {}
-                }
-            }
-            self.receive(from, node, class, &bytes)?;
-        }
-        Some(())
     }
 }

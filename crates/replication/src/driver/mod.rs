@@ -1,6 +1,7 @@
 //! Passes timer ticks, link changes and received messages to the parts that handle them.
 
 mod connections;
+mod receiver;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use parking_lot::Mutex;
 use topology::{QueueLocation, ShardId};
 
 use crate::groups::{Groups, removal_response};
+use crate::log_host::SentTo;
 use crate::membership::Membership;
 use crate::membership::quorum_check::quorum_response;
 use crate::peers::{IncomingRequest, Peers};
@@ -180,33 +182,32 @@ impl Driver {
     }
 
     /// Handles a message from the member `from`, whose UUID is `node`. Returns `None` if it is malformed.
-    fn receive(&self, from: MemberId, node: Id, class: Class, bytes: &Bytes) -> Option<()> {
+    fn receive(&self, from: MemberId, node: Id, class: Class, bytes: &Bytes, sent_to: &mut SentTo) -> Option<()> {
         let Self { peers, groups, membership, direct_replies, .. } = self;
         let message = cluster::wire::decode(bytes, from, peers.me()).ok()?;
         if class != Class::User {
+            sent_to.durable |= message.replicates(|group| group != durable::METADATA);
             groups.receive(from, message);
             return Some(());
         }
         let PeerMessage::User(bytes) = message else { return None };
         let (table, metadata) = (groups.table(), groups.metadata());
-        let mailbox = |address, memory| match address {
-            ShardAddress::Memory => Some(table.mailbox(table.slot(memory))),
-            ShardAddress::Durable(id) => (id.0 < ShardId::MAX_COUNT).then(|| table.durable_mailbox(id)),
+        let mut send = |address, memory, input| {
+            let location = match address {
+                ShardAddress::Memory => memory,
+                ShardAddress::Durable(id) => (id.0 < ShardId::MAX_COUNT).then_some(QueueLocation::Durable(id))?,
+            };
+            *if address == ShardAddress::Memory { &mut sent_to.transient } else { &mut sent_to.durable } = true;
+            groups.log_host().send(table, table.slot(location), input);
+            Some(())
         };
         match NodeMessage::decode(&bytes).ok()? {
             NodeMessage::ToLeader { shard, session, request } => {
-                mailbox(shard, QueueLocation::LocalMemory(0))?.send(ShardInput::Leader(LeaderInput::Forwarded {
-                    from,
-                    session,
-                    request,
-                }));
+                let input = ShardInput::Leader(LeaderInput::Forwarded { from, session, request });
+                send(shard, QueueLocation::LocalMemory(0), input)?;
             }
             NodeMessage::ToForwarder { shard, session, events } => {
-                mailbox(shard, QueueLocation::RemoteMemory(from.raw()))?.send(ShardInput::FromLeader {
-                    from,
-                    session,
-                    events,
-                });
+                send(shard, QueueLocation::RemoteMemory(from.raw()), ShardInput::FromLeader { from, session, events })?;
             }
             NodeMessage::Changes(changes) => metadata.send(MetadataInput::Forwarded(changes)),
             NodeMessage::Progress(progress) => metadata.send(MetadataInput::Progress(from, progress)),

@@ -7,10 +7,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use cluster::{GroupView, Node, ProposeError, Proposed};
 use inboxes::Payload;
-use runtime::Mailbox;
 use storage::{Admission, GroupId, Index};
 
 use super::Groups;
+use super::turns::Handler;
 
 /// One Raft group. Its events arrive in the mailbox of its state machine.
 #[derive(Clone)]
@@ -37,7 +37,7 @@ impl GroupHandle {
 
     /// Proposes entries in order until one is refused. Accepted entries are removed, and reported to `each`.
     pub fn propose(&self, entries: &mut VecDeque<Payload>, mut each: impl FnMut(Proposed)) -> Result<(), ProposeError> {
-        let proposed = self.groups.with_group(self.id, Mailbox::send, |group, _| {
+        let proposed = self.groups.with_group(self.id, Handler::Shard, |group, _| {
             while let Some(entry) = entries.front() {
                 let Payload { messages, ops } = entry.clone();
                 let bytes = messages.len() + ops.len();
@@ -60,7 +60,7 @@ impl GroupHandle {
 
     /// Reports that the state machine has applied the entries up to this index.
     pub fn applied(&self, up_to: Index) {
-        self.groups.with_group(self.id, Mailbox::send, |group, _| group.applied(up_to));
+        self.groups.with_group(self.id, Handler::Shard, |group, _| group.applied(up_to));
     }
 
     /// Lets the log drop the entries up to this index, which a stored snapshot covers.

@@ -11,12 +11,19 @@ use storage::{Completion, GroupId, StorageError, Ticket, Written};
 
 use super::{Groups, INCOMING_GROUP_OFFSET};
 use crate::table::InlineLimits;
+use crate::transport::Link;
 
 /// More work means load, and the log thread is then needed for writing.
 const INLINE_LIMITS: InlineLimits = InlineLimits { steps: 16, bytes: 64 * 1024 };
 
-/// Adds an input to a shard's mailbox, with or without waking its task.
-type Deliver = fn(&Mailbox<ShardInput>, ShardInput);
+/// The thread that handles a shard's events.
+#[derive(Clone, Copy)]
+pub(super) enum Handler {
+    /// The shard's task, or the log thread if a hosted connection has caused them.
+    Shard,
+    /// The caller, directly after the group's turn.
+    Caller,
+}
 
 impl Groups {
     /// Calls the Raft node and runs a turn, which blocks all groups. Returns `None` until the groups are open.
@@ -26,11 +33,11 @@ impl Groups {
         let node = node.as_mut()?;
         let now = self.peers.now();
         if node.has_deferred() {
-            self.dispatch(node.turn(now), Mailbox::send);
+            self.dispatch(node.turn(now), Handler::Shard);
         }
         let result = call(node, now);
         // The lock is still held, so that events arrive in order.
-        self.dispatch(node.turn(now), Mailbox::send);
+        self.dispatch(node.turn(now), Handler::Shard);
         Some(result)
     }
 
@@ -50,7 +57,7 @@ impl Groups {
     pub(super) fn with_group<R>(
         &self,
         group: GroupId,
-        deliver: Deliver,
+        handler: Handler,
         call: impl FnOnce(&mut LockedGroup<'_>, Duration) -> R,
     ) -> Option<R> {
         let _abort_on_panic = AbortOnPanic::new();
@@ -60,7 +67,7 @@ impl Groups {
             let mut group = node.lock_group(group)?;
             let now = self.peers.now();
             let result = call(&mut group, now);
-            group.turn(now, |outputs| self.dispatch(outputs, deliver));
+            group.turn(now, |outputs| self.dispatch(outputs, handler));
             (result, node.has_deferred())
         };
         if has_deferred {
@@ -72,12 +79,12 @@ impl Groups {
     /// Passes a Raft message from another node to its groups.
     pub(crate) fn receive(&self, from: MemberId, message: PeerMessage) {
         match message.sole_group() {
-            Some(group) => self.with_group(group, Mailbox::send, |group, now| group.receive(from, message, now)),
+            Some(group) => self.with_group(group, Handler::Shard, |group, now| group.receive(from, message, now)),
             None => self.with_node(|node, now| node.receive_decoded(from, message, now)),
         };
     }
 
-    fn dispatch(&self, outputs: Outputs, deliver: Deliver) {
+    fn dispatch(&self, outputs: Outputs, handler: Handler) {
         let Outputs { sends, events, fetches, .. } = outputs;
         if !sends.is_empty() {
             self.peers.send_raft(sends);
@@ -90,7 +97,11 @@ impl Groups {
             match group_shard(group) {
                 None => self.metadata.send(MetadataInput::Group(event)),
                 Some(shard) => {
-                    deliver(self.table.durable_mailbox(shard), ShardInput::Replica(ReplicaInput::Group(event)))
+                    let input = ShardInput::Replica(ReplicaInput::Group(event));
+                    match handler {
+                        Handler::Shard => self.log_host.send(&self.table, self.table.durable_slot(shard), input),
+                        Handler::Caller => self.table.durable_mailbox(shard).put(input),
+                    }
                 }
             }
         }
@@ -130,12 +141,17 @@ impl Completion for Groups {
             return inbox.send(ShardInput::Replica(ReplicaInput::Written(written.placed.to_vec())));
         }
         let replica = || group_shard(written.group).and_then(|shard| Some((shard, self.table.local_replica(shard)?)));
-        let limits = self.log_host.inline_limits().or(written.is_calm.then_some(INLINE_LIMITS));
+        let hosting_limits = self.log_host.inline_limits();
+        if hosting_limits.is_some() {
+            // The host uncorks when the sync has been reported to all groups.
+            Link::cork();
+        }
+        let limits = hosting_limits.or(written.is_calm.then_some(INLINE_LIMITS));
         let limits = limits.filter(|limits| written.placed.len() <= limits.steps);
         let replica = limits.and_then(|_| replica());
-        let deliver = if replica.is_some() { Mailbox::put } else { Mailbox::send };
+        let handler = if replica.is_some() { Handler::Caller } else { Handler::Shard };
         let turn =
-            self.with_group(written.group, deliver, |group, now| group.written(written.up_to, written.placed, now));
+            self.with_group(written.group, handler, |group, now| group.written(written.up_to, written.placed, now));
         if turn.is_none() {
             self.tombstone_writes.complete(written.group, Ok(()));
         }

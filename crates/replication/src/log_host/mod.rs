@@ -1,4 +1,4 @@
-//! Hosts connections with light durable traffic on the log thread.
+//! Hosts client and inter-node connections with light durable traffic on the log thread.
 //!
 //! Handing a message to the log thread and back costs more CPU time than processing and syncing it. The log thread therefore
 //! polls the sockets of such connections itself, runs their shards' turns, syncs, and writes the replies.
@@ -6,8 +6,10 @@
 //! Hosting is only an optimization. The connection's own task stays on the worker pool, and takes the connection back when it is
 //! *evicted*: when the [policy] says so, or when the log thread does not return from the disk.
 
+mod guest;
 mod policy;
 mod tenant;
+mod traffic;
 
 use std::cell::Cell;
 use std::pin::pin;
@@ -23,14 +25,18 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use topology::ShardId;
 
+pub use self::guest::Guest;
 use self::tenant::HostTenant;
-use crate::peers::Peers;
+pub use self::traffic::{SentTo, Traffic};
 use crate::table::{InlineLimits, ShardTable};
 
 /// These limits are high, because the log thread has to write the output of hosted connections in any case.
 const INLINE_LIMITS: InlineLimits = InlineLimits { steps: 1024, bytes: 512 * 1024 };
 /// Connections are evicted when the log thread has been away from their sockets for one or two of these intervals.
 const WATCHDOG_INTERVAL: Duration = Duration::from_millis(20);
+/// They are also evicted when one round of polls lasts for this many intervals, because a connection is blocking the thread. An idle
+/// round ends after 50 ms.
+const POLLING_INTERVALS: u32 = 5;
 
 thread_local! {
     /// This thread is the log thread, and it is polling hosted connections.
@@ -48,8 +54,10 @@ pub struct LogHost {
     evicted: Notify,
     /// Counts how often the log thread has begun and ended polling. It is odd during polling.
     phase: AtomicU64,
-    /// The durable shards that have batches of hosted connections. It is emptied after each round of polls.
+    /// The durable shards that have input from hosted connections. It is emptied after each round of polls.
     due_shards: Mailbox<ShardId>,
+    /// Counts the turns of those shards that were left to the workers.
+    handovers: AtomicU64,
 }
 
 /// A hosted task, which ends when this is dropped.
@@ -73,12 +81,13 @@ impl LogHost {
             evicted: Notify::new(),
             phase: AtomicU64::new(0),
             due_shards: Mailbox::default(),
+            handovers: AtomicU64::new(0),
         }
     }
 
     /// The log thread's side of the host. No connection is hosted unless the log writer runs it.
-    pub fn tenant(self: &Arc<Self>, peers: &Arc<Peers>, table: &Arc<ShardTable>) -> Box<dyn storage::Tenant> {
-        Box::new(HostTenant::new(Arc::clone(self), Arc::downgrade(peers), Arc::downgrade(table)))
+    pub fn tenant(self: &Arc<Self>, table: &Arc<ShardTable>) -> Box<dyn storage::Tenant> {
+        Box::new(HostTenant::new(Arc::clone(self), Arc::downgrade(table)))
     }
 
     /// The limits of the turn after a sync, if any connection is hosted.
@@ -86,8 +95,12 @@ impl LogHost {
         (self.connections() > 0).then_some(INLINE_LIMITS)
     }
 
+    pub(crate) fn handovers(&self) -> u64 {
+        self.handovers.load(Ordering::Relaxed)
+    }
+
     /// Whether the log thread accepts connections.
-    pub fn is_open(&self) -> bool {
+    fn is_open(&self) -> bool {
         self.is_open.load(Ordering::SeqCst)
     }
 
@@ -98,7 +111,7 @@ impl LogHost {
 
     /// Runs a connection's task on the log thread. Returns when the task has ended, or is refused or evicted. After an eviction, the
     /// task may be polled once more and is dropped much later.
-    pub async fn run(&self, task: impl Future<Output = ()> + Send + 'static) {
+    async fn run(&self, task: impl Future<Output = ()> + Send + 'static) {
         let mut evicted = pin!(self.evicted.notified());
         evicted.as_mut().enable();
         let Some(runtime) = self.runtime.get().filter(|_| self.is_open()) else { return };
@@ -131,15 +144,20 @@ impl LogHost {
         self.evicted.notify_waiters();
     }
 
-    /// Closes the host whenever the disk holds up the log thread.
+    /// Closes the host whenever the disk or a connection holds up the log thread.
     async fn watch(self: Arc<Self>) {
+        let mut stalled_intervals = 0_u32;
         loop {
             if self.connections() == 0 {
                 self.arrived.notified().await;
+                stalled_intervals = 0;
             }
             let before = self.phase.load(Ordering::Relaxed);
             tokio::time::sleep(WATCHDOG_INTERVAL).await;
-            if before.is_multiple_of(2) && self.phase.load(Ordering::Relaxed) == before && self.connections() > 0 {
+            let is_stalled = self.phase.load(Ordering::Relaxed) == before;
+            stalled_intervals = if is_stalled { stalled_intervals.saturating_add(1) } else { 0 };
+            let limit = if before.is_multiple_of(2) { 1 } else { POLLING_INTERVALS };
+            if stalled_intervals >= limit && self.connections() > 0 {
                 self.close();
             }
         }

@@ -13,8 +13,8 @@ use tokio::time::Sleep;
 
 use super::policy::{Policy, WINDOW};
 use super::{INLINE_LIMITS, IS_POLLING, LogHost};
-use crate::peers::Peers;
 use crate::table::ShardTable;
+use crate::transport::Link;
 
 /// Connections are evicted when none has had durable traffic for this long, so that an idle node's watchdog sleeps.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -24,7 +24,6 @@ const POLLS_PER_ROUND: u32 = 256;
 /// Runs hosted connections on the log thread.
 pub(super) struct HostTenant {
     host: Arc<LogHost>,
-    peers: Weak<Peers>,
     table: Weak<ShardTable>,
     workers: Handle,
     /// Created on the log thread, because a runtime must not be dropped in an asynchronous context.
@@ -39,13 +38,12 @@ pub(super) struct HostTenant {
 
 impl HostTenant {
     /// Starts the watchdog on the current runtime.
-    pub(super) fn new(host: Arc<LogHost>, peers: Weak<Peers>, table: Weak<ShardTable>) -> Self {
+    pub(super) fn new(host: Arc<LogHost>, table: Weak<ShardTable>) -> Self {
         let workers = Handle::current();
         workers.spawn(Arc::clone(&host).watch());
         let (now, policy) = (Instant::now(), Policy::default());
         Self {
             host,
-            peers,
             table,
             workers,
             runtime: None,
@@ -64,12 +62,10 @@ impl HostTenant {
         let cpu_time = platform::thread_cpu_time();
         let (started_at, cpu_time_before) = std::mem::replace(&mut self.window, (now, cpu_time));
         let is_allowed = self.policy.end_window(now - started_at, cpu_time.saturating_sub(cpu_time_before));
-        // With other nodes, a commit arrives on a worker, and the log thread must be free for the entries of other leaders.
-        let is_alone = self.peers.upgrade().is_some_and(|peers| peers.connected().is_empty());
         if self.host.connections() == 0 {
             self.active_at = now;
         }
-        if is_allowed && is_alone && now < self.active_at + IDLE_TIMEOUT && self.runtime.is_some() {
+        if is_allowed && now < self.active_at + IDLE_TIMEOUT && self.runtime.is_some() {
             self.host.is_open.store(true, Ordering::SeqCst);
         } else {
             self.host.close();
@@ -93,6 +89,7 @@ impl HostTenant {
 
 impl Tenant for HostTenant {
     fn synced(&mut self, elapsed: Duration) {
+        Link::uncork();
         self.start_runtime();
         self.policy.synced(elapsed);
         self.decide(Instant::now());
@@ -110,18 +107,21 @@ impl Tenant for HostTenant {
         timer.as_mut().reset((now + timeout).into());
         let mut poll = |context: &mut Context<'_>| {
             while host.due_shards.poll_take(context, due_shards).is_ready() {
+                Link::cork();
                 *active_at = now;
                 due_shards.sort_unstable();
                 due_shards.dedup();
                 let table = table.upgrade();
                 for shard in due_shards.drain(..) {
                     let Some(table) = &table else { break };
-                    match table.local_replica(shard) {
-                        Some(replica) => replica.take_turn(table.durable_mailbox(shard), workers, INLINE_LIMITS),
-                        None => table.durable_mailbox(shard).wake(),
+                    let (replica, mailbox) = (table.local_replica(shard), table.durable_mailbox(shard));
+                    if !replica.is_some_and(|replica| replica.take_turn(mailbox, workers, INLINE_LIMITS)) {
+                        host.handovers.fetch_add(1, Ordering::Relaxed);
+                        mailbox.wake();
                     }
                 }
             }
+            Link::uncork();
             if poll_writer(context).is_ready() { Poll::Ready(()) } else { timer.as_mut().poll(context) }
         };
         let rounds = async {

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::link::{Established, Handshake, HandshakeError, Local, Role, Secret};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 
+use super::socket::{Reader, Socket};
 use crate::link_tls::{LinkTls, Tls};
 use crate::settings::ClusterSettings;
 use crate::start_error::StartError;
@@ -53,8 +54,7 @@ pub(crate) enum Side {
     CliListener,
 }
 
-/// The two directions of a connection, with or without TLS.
-pub(crate) type Reader = Box<dyn AsyncRead + Send + Unpin>;
+/// The sending direction of a connection, with or without TLS.
 pub(crate) type Writer = Box<dyn AsyncWrite + Send + Unpin>;
 
 /// The cluster secret and the TLS configuration.
@@ -149,15 +149,14 @@ impl Credentials {
             Side::CliListener => Role::Listener,
         };
         let _ = socket.set_nodelay(true);
+        let (socket, reader, writer) = Socket::split(socket);
         let (mut reader, mut writer, secret): (Reader, Writer, Secret) = match &self.tls {
-            None => {
-                let (reader, writer) = socket.into_split();
-                (Box::new(reader), Box::new(writer), self.secret.clone())
-            }
+            None => (Reader::new(reader, Some(socket)), Box::new(writer), self.secret.clone()),
             Some(tls) => {
-                let (stream, secret) = tls.wrap(socket, role, &self.secret).await.map_err(LinkError::Tls)?;
+                let stream = tokio::io::join(reader, writer);
+                let (stream, secret) = tls.wrap(stream, role, &self.secret).await.map_err(LinkError::Tls)?;
                 let (reader, writer) = tokio::io::split(stream);
-                (Box::new(reader), Box::new(writer), secret)
+                (Reader::new(reader, Some(socket)), Box::new(writer), secret)
             }
         };
         let established = handshake(&mut reader, &mut writer, side, local, secret).await?;

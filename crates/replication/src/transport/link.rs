@@ -1,14 +1,16 @@
 //! The sending side of an inter-node connection.
 //!
 //! Messages wait in an outbox that a writer task drains. If the outbox is empty, the sender writes a short message to the
-//! socket itself, because most short messages are responses that another node is waiting for.
+//! socket itself, because most short messages are responses that another node is waiting for. The log thread
+//! *corks* the links while it runs the turns of several groups, and then writes each link once.
 
+use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io::IoSlice;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker, ready};
 
 use bytes::{Buf, Bytes};
@@ -29,6 +31,11 @@ const SHORT_BYTES: usize = 4096;
 /// The most bytes of Raft entries in the outbox. Further appends are dropped.
 const MAX_APPEND_BYTES: usize = 32 << 20;
 
+thread_local! {
+    /// While this thread corks: the links that it has to write.
+    static CORKED: RefCell<Option<Vec<Arc<Link>>>> = const { RefCell::new(None) };
+}
+
 /// The sending side of a link.
 pub(crate) struct Link {
     outbox: Mutex<Outbox>,
@@ -38,6 +45,8 @@ pub(crate) struct Link {
     ready: Notify,
     /// This node has closed the link.
     closed: AtomicBool,
+    /// The bytes of the messages since the last [`Self::take_sent_bytes`].
+    sent_bytes: AtomicUsize,
     /// The UUID of the node that opened the connection. It decides between two simultaneous connections.
     pub(crate) initiator: [u8; 16],
 }
@@ -69,12 +78,14 @@ impl Link {
             socket: Mutex::new(Sending { writer: Some(writer), parts: VecDeque::new(), is_awaited: false }),
             ready: Notify::new(),
             closed: AtomicBool::new(false),
+            sent_bytes: AtomicUsize::new(0),
             initiator,
         })
     }
 
     /// Writes or queues a message.
-    pub(crate) fn send(&self, message: Outgoing) {
+    pub(crate) fn send(self: &Arc<Self>, message: Outgoing) {
+        self.sent_bytes.fetch_add(message.len(), Ordering::Relaxed);
         let (is_users, is_short) = (message.class == Class::User, message.len() <= SHORT_BYTES);
         let was_empty = {
             let mut outbox = self.outbox.lock();
@@ -85,9 +96,34 @@ impl Link {
             }
             was_empty
         };
-        if !(is_short && was_empty && self.write_now()) {
+        let is_corked = CORKED.with_borrow_mut(|corked| {
+            let Some(links) = corked else { return false };
+            if !links.iter().any(|link| Arc::ptr_eq(link, self)) {
+                links.push(Arc::clone(self));
+            }
+            true
+        });
+        if !(is_corked || is_short && was_empty && self.write_now()) {
             self.ready.notify_one();
         }
+    }
+
+    /// Defers the writes of this thread until it calls [`Self::uncork`], which it must do before it waits.
+    pub(crate) fn cork() {
+        CORKED.with_borrow_mut(|corked| _ = corked.get_or_insert_default());
+    }
+
+    /// Writes the deferred messages. A backlog is left to the writer task.
+    pub(crate) fn uncork() {
+        for link in CORKED.take().unwrap_or_default() {
+            if link.waiting() > WRITE_BYTES || !link.write_now() {
+                link.ready.notify_one();
+            }
+        }
+    }
+
+    pub(crate) fn take_sent_bytes(&self) -> usize {
+        self.sent_bytes.swap(0, Ordering::Relaxed)
     }
 
     /// Drains the outbox on this thread. Returns `false` if work remains for the writer task.

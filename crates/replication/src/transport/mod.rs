@@ -4,9 +4,11 @@ mod alternate_port;
 mod handshake;
 mod link;
 pub(crate) mod remote_commands;
+mod socket;
 
 pub(crate) use self::alternate_port::{FAILURE_PAUSE, Listeners};
 pub use self::handshake::Credentials;
-pub(crate) use self::handshake::{HANDSHAKE_TIMEOUT, LinkError, Reader, Side, Writer, handshake, temporary_identity};
+pub(crate) use self::handshake::{HANDSHAKE_TIMEOUT, LinkError, Side, Writer, handshake, temporary_identity};
 pub(crate) use self::link::{CloseOnDrop, Link};
 pub use self::remote_commands::CommandConnection;
+pub(crate) use self::socket::Reader;

@@ -12,7 +12,8 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::alternate_port::{FAILURE_PAUSE, Listeners};
-use super::handshake::{Credentials, HANDSHAKE_TIMEOUT, Reader, Side, Writer, temporary_identity};
+use super::handshake::{Credentials, HANDSHAKE_TIMEOUT, Side, Writer, temporary_identity};
+use super::socket::Reader;
 use crate::settings::ClusterSettings;
 use crate::start_error::StartError;
 

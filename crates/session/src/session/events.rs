@@ -6,10 +6,11 @@ use amqp::{Exception, MethodId, ReplyCode};
 use inboxes::{Event, ShardSlot};
 use metadata::Applied;
 use queue::{Delivery, Token};
+use replication::SentTo;
 use shards::Turn;
 use topology::auth::{Access, Permission, Resource};
 
-use super::{ADMITTED, CAUGHT_UP, QUEUE_NAMES_RELEASED, REQUESTER_READY, SentTo, Session};
+use super::{ADMITTED, CAUGHT_UP, QUEUE_NAMES_RELEASED, REQUESTER_READY, Session};
 use crate::authorization::denied;
 use crate::channels::{AfterTurn, Pending};
 use crate::context::Queued;

@@ -2,7 +2,7 @@
 
 use cluster::Event as GroupEvent;
 use durable::entry::{self, LogOp};
-use inboxes::{ClientInput, ReplicaInput, ShardInput};
+use inboxes::{ClientInput, Event, LeaderInput, ReplicaInput, Request, ShardInput};
 use queue::{Op, Outcome};
 use replication::InlineLimits;
 
@@ -10,13 +10,27 @@ use super::Replica;
 use crate::leader::entry_builder::bytes_of;
 
 impl Replica {
-    /// Whether the inputs are few publishes and acknowledgements, or their commits, for queues whose messages are in memory.
+    /// Whether the inputs are few publishes and acknowledgements, their commits or their results, and the turn needs no disk.
     pub(crate) fn can_run_inline(&self, inputs: &[ShardInput], limits: InlineLimits) -> bool {
         let (mut steps, mut bytes, mut queues) = (0, 0, Vec::new());
         for input in inputs {
             let entries = match input {
                 ShardInput::Replica(ReplicaInput::Group(GroupEvent::Committed { entries, .. })) => entries,
-                ShardInput::Client(ClientInput::Batch(batch)) if steps + batch.ops.len() <= limits.steps => {
+                ShardInput::FromLeader { events, .. } => {
+                    for (_, event) in events {
+                        match event {
+                            Event::Deliver(delivery) => bytes += delivery.message.len(),
+                            Event::BatchDone { .. } => {}
+                            _ => return false,
+                        }
+                    }
+                    steps += events.len();
+                    continue;
+                }
+                ShardInput::Client(ClientInput::Batch(batch))
+                | ShardInput::Leader(LeaderInput::Forwarded { request: Request::Batch(batch), .. })
+                    if steps + batch.ops.len() <= limits.steps =>
+                {
                     for op in &batch.ops {
                         match op {
                             Op::Enqueue(enqueue) => queues.extend(enqueue.targets.as_slice()),
@@ -45,8 +59,14 @@ impl Replica {
         }
         bytes <= limits.bytes
             && steps.max(queues.len()) <= limits.steps
-            && self.leader.as_ref().is_some_and(|leader| leader.has_little_queued(limits.steps))
-            && self.state.queues.is_in_memory(queues.into_iter())
+            && !self.state.is_snapshot_due()
+            && match &self.leader {
+                Some(leader) => {
+                    leader.has_little_queued(limits.steps) && self.state.queues.is_in_memory(queues.into_iter())
+                }
+                // A follower reads no messages, but it writes stream files.
+                None => !queues.iter().any(|queue| queue.is_stream()),
+            }
     }
 
     /// Whether an inline turn has left effects for the task.

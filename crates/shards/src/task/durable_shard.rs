@@ -1,6 +1,6 @@
 //! Runs the task of a durable shard, and shares it with the log thread and with background work.
 //!
-//! The log thread runs a small turn itself after a sync. It also writes the resulting confirms and deliveries, because waking other
+//! The log thread runs a small turn itself after a sync, and for a hosted connection. It also writes the resulting confirms and deliveries, because waking other
 //! threads would take longer. It never waits for the task's lock, and never reads from disk.
 
 use std::any::Any;
@@ -101,13 +101,20 @@ impl SharedTask {
 }
 
 impl InlineTurn for SharedTask {
-    fn take_turn(&self, mailbox: &Mailbox<ShardInput>, runtime: &Handle, limits: InlineLimits) {
+    fn take_turn(&self, mailbox: &Mailbox<ShardInput>, runtime: &Handle, limits: InlineLimits) -> bool {
         let _abort_on_panic = AbortOnPanic::new();
-        let Some(mut task) = self.0.try_lock() else { return mailbox.wake() };
+        let Some(mut task) = self.0.try_lock() else {
+            mailbox.wake();
+            return false;
+        };
         let mut inputs = Vec::new();
         mailbox.take_over(&mut inputs);
+        if inputs.is_empty() {
+            return true;
+        }
         if !task.replica.as_ref().is_some_and(|replica| replica.can_run_inline(&inputs, limits)) {
-            return mailbox.put_back(&mut inputs);
+            mailbox.put_back(&mut inputs);
+            return false;
         }
         let _runtime = runtime.enter();
         task.clients.connections.is_inline = true;
@@ -119,6 +126,7 @@ impl InlineTurn for SharedTask {
             task.wakes_at_ms = timer;
             mailbox.send(ShardInput::Wake);
         }
+        true
     }
 }
 

@@ -1,7 +1,5 @@
 //! Recognizes *light durable traffic*: small exchanges with durable queues only. The log thread hosts such connections.
 
-use session::SentTo;
-
 /// A poll that reads and writes more than this is heavy. A wake-up then costs little beside the copying.
 const LIGHT_BYTES: usize = 256 * 1024;
 /// The score at which a connection moves to the log thread. Moving costs about as much as two polls.
@@ -11,21 +9,41 @@ const PENALTY: u8 = 3;
 /// The light polls that a connection must make after it has left the log thread by itself, so that it does not move back and forth.
 const BACKOFF_POLLS: u16 = 1000;
 
-/// A summary of a connection's recent polls.
+/// The kinds of shards for which a connection had input in a poll.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SentTo {
+    /// A shard with a log.
+    pub durable: bool,
+    /// A shard in the memory of a node.
+    pub transient: bool,
+}
+
+/// A summary of a connection's recent polls, and the thread that polls it.
 #[derive(Debug, Default)]
-pub(crate) struct Traffic {
+pub struct Traffic {
     bytes: u32,
     score: u8,
+    /// The score after a return to the workers.
+    initial_score: u8,
     backoff: u16,
+    is_hosted: bool,
+    /// Counts the returns to the workers. A hosted task that sees another count has been evicted.
+    stay: u32,
 }
 
 impl Traffic {
+    /// An inter-node connection moves with its first light poll. Hosted clients gain only if it has moved before them.
+    pub(crate) fn of_link() -> Self {
+        Self { score: LIGHT_SCORE - 1, initial_score: LIGHT_SCORE - 1, ..Self::default() }
+    }
+
     /// Counts bytes that were read or written.
-    pub(crate) fn count(&mut self, bytes: usize) {
+    pub fn count(&mut self, bytes: usize) {
         self.bytes = self.bytes.saturating_add(u32::try_from(bytes).unwrap_or(u32::MAX));
     }
 
-    pub(crate) fn end_poll(&mut self, sent_to: SentTo) {
+    /// Scores the poll that has ended.
+    pub fn end_poll(&mut self, sent_to: SentTo) {
         let bytes = std::mem::take(&mut self.bytes) as usize;
         if bytes <= LIGHT_BYTES && sent_to.durable && !sent_to.transient {
             self.score = LIGHT_SCORE.min(self.score + 1);
@@ -35,22 +53,34 @@ impl Traffic {
         }
     }
 
-    /// A worker has sent events to the hosted connection, for example because its queue has a backlog on disk. Hosting then adds
+    /// A worker has run a shard's turn for the connection, for example because its queue has a backlog on disk. Hosting then adds
     /// wake-ups.
-    pub(crate) fn count_handover(&mut self) {
-        self.score = self.score.saturating_sub(PENALTY);
+    pub fn count_handover(&mut self) {
+        if self.is_hosted {
+            self.score = self.score.saturating_sub(PENALTY);
+        }
+    }
+
+    pub(super) fn stay(&self) -> u32 {
+        self.stay
+    }
+
+    /// The log thread polls the connection. Returns whether that is its first poll of this stay.
+    pub(super) fn begin_hosting(&mut self) -> bool {
+        !std::mem::replace(&mut self.is_hosted, true)
     }
 
     /// The connection returns to the workers.
-    pub(crate) fn end_hosting(&mut self) {
-        *self = Self { backoff: if self.is_still_light() { 0 } else { BACKOFF_POLLS }, ..Self::default() };
+    pub(super) fn end_hosting(&mut self) {
+        self.backoff = if self.is_still_light() { 0 } else { BACKOFF_POLLS };
+        (self.score, self.is_hosted, self.stay) = (self.initial_score, false, self.stay.wrapping_add(1));
     }
 
-    pub(crate) fn has_become_light(&self) -> bool {
+    pub(super) fn has_become_light(&self) -> bool {
         self.score == LIGHT_SCORE && self.backoff == 0
     }
 
-    pub(crate) fn is_still_light(&self) -> bool {
+    pub(super) fn is_still_light(&self) -> bool {
         self.score > 0
     }
 }
@@ -75,6 +105,7 @@ mod tests {
         traffic.end_hosting();
         poll(&mut traffic, LIGHT_SCORE, 100, DURABLE);
         assert!(traffic.has_become_light());
+        traffic.begin_hosting();
         (0..3).for_each(|_| traffic.count_handover());
         traffic.end_hosting();
         poll(&mut traffic, BACKOFF_POLLS - 1, 100, DURABLE);
