@@ -119,9 +119,10 @@ impl Member {
         let early = if options.deliver_before_sync { "classic_queue.deliver_before_sync = true\n" } else { "" };
         let budget = if options.tiny_budget { "body_budget.absolute = 1\n" } else { "" };
         let log = if options.small_log { SMALL_LOG } else { "" };
+        let direct = if options.fast_disk { "message_log.direct_io = false\n" } else { "" };
         let partial = if options.partial { PARTIAL } else { "" };
         let standby = if membership.as_ref().is_some_and(|it| it.is_standby) { "cluster.standby = true\n" } else { "" };
-        let config = format!("{CONFIG}{early}{budget}{log}{partial}{standby}{}", endpoint.listeners());
+        let config = format!("{CONFIG}{early}{budget}{log}{direct}{partial}{standby}{}", endpoint.listeners());
         let mut setup = Setup { config: Some(config), port: endpoint.amqp.port(), ..Setup::on(&endpoint.data_dir) };
         let secret = membership.as_ref().map(|membership| membership.secret.to_owned());
         setup.environment.push(("RABBITMQ_ENABLED_PLUGINS".into(), "rabbitmq_stomp,rabbitmq_mqtt".into()));
@@ -132,6 +133,7 @@ impl Member {
         }
         if options.faults.is_some() {
             shim.attach(&mut setup);
+            setup.environment.extend(options.fast_disk.then(|| ("WARRENMQ_FAULT_FAST_DISK".into(), "1".into())));
         }
         Member { node: Node::start_as(setup), endpoint, shim, secret }
     }

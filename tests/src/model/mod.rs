@@ -78,6 +78,8 @@ pub struct Options {
     pub tiny_budget: bool,
     /// Whether the nodes have log files of 1 MiB, so that they switch files, compact and catch up from snapshots during a run.
     pub small_log: bool,
+    /// Whether syncs return at once, so that the log threads host connections on any disk. It needs faults. No run cuts the power.
+    pub fast_disk: bool,
     /// Whether each shard has three replicas, whatever the number of nodes. It needs at least four nodes.
     pub partial: bool,
     /// Whether the cluster has a standby in addition to its nodes. No client connects to it.
@@ -88,7 +90,7 @@ impl Options {
     /// These options, with the faults and the size of the log for a seed.
     #[must_use]
     pub fn with_faults(self, selection: FaultSelection, seed: u64) -> Options {
-        Options { faults: Some(selection), small_log: selection.has_small_log(seed), ..self }
+        Options { faults: Some(selection), small_log: selection.has_small_log(seed), fast_disk: seed % 5 < 3, ..self }
     }
 }
 
@@ -109,6 +111,7 @@ impl Default for Options {
             deliver_before_sync: false,
             tiny_budget: false,
             small_log: false,
+            fast_disk: false,
             partial: false,
             standby: false,
         }

@@ -38,6 +38,7 @@ struct faults {
 static struct faults none;
 static volatile struct faults *faults = &none;
 static const char *disk;
+static int skips_syncs;
 
 __attribute__((constructor)) static void map_faults(void) {
     const char *path = getenv("WARRENMQ_FAULT_FILE");
@@ -46,6 +47,7 @@ __attribute__((constructor)) static void map_faults(void) {
     if (mapping == MAP_FAILED) abort();
     faults = mapping;
     disk = getenv("WARRENMQ_FAULT_DISK");
+    skips_syncs = getenv("WARRENMQ_FAULT_FAST_DISK") != NULL;
     close(file);
 }
 
@@ -65,7 +67,7 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
     int name(int file) {                                                      \
         NEXT(name);                                                           \
         if (faults->sync_delay_ms) usleep(faults->sync_delay_ms * 1000);      \
-        return next(file);                                                    \
+        return skips_syncs ? 0 : next(file);                                  \
     }
 SLOW(fsync)
 SLOW(fdatasync)

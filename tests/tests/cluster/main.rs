@@ -20,6 +20,7 @@ mod full_restart;
 mod health;
 mod kubernetes;
 mod kubernetes_manifests;
+mod log_thread;
 mod long_durations;
 mod lost_replies;
 mod maintenance;

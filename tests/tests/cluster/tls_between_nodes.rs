@@ -11,13 +11,13 @@ use warrenmq_tests::node::binary;
 use warrenmq_tests::{Wire, With, eventually};
 
 /// Certifies nodes.
-struct Authority {
+pub(crate) struct Authority {
     issuer: CertifiedIssuer<'static, KeyPair>,
     directory: TempDir,
 }
 
 impl Authority {
-    fn new() -> Authority {
+    pub(crate) fn new() -> Authority {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let key = KeyPair::generate().expect("a key");
@@ -28,7 +28,7 @@ impl Authority {
     }
 
     /// The configuration of a node that gets a certificate.
-    fn certify(&self, node: &str) -> String {
+    pub(crate) fn certify(&self, node: &str) -> String {
         let key = KeyPair::generate().expect("a key");
         let params = CertificateParams::new([node.to_owned()]).expect("a name");
         let certificate = params.signed_by(&key, &self.issuer).expect("a certificate");

@@ -7,7 +7,7 @@ use super::families::{Classes, Families, Kind};
 /// Adds the histograms.
 pub(super) fn add(families: &mut Families, work: &OwnWork) {
     let (help, hosted) =
-        ("Client connections that the write-ahead log's thread serves", work.hosted_connections as f64);
+        ("Client and inter-node connections that the write-ahead log's thread serves", work.hosted_connections as f64);
     families.add_whole("warrenmq_log_hosted_connections".to_owned(), Kind::Gauge, help, [(Vec::new(), hosted)]);
     for (name, help, LatencyCounts { classes, sum_us, .. }) in [
         ("warrenmq_log_sync_seconds", "Duration of write-ahead log syncs", work.log.activity.syncs),
