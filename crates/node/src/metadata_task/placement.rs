@@ -81,7 +81,8 @@ impl ReplicatedMetadata {
             if ops.is_empty() {
                 let (own, stored) = (&self.settings.placement, &self.placement.stored);
                 let disk_free_limit = self.settings.disk_free_limit_bytes.bytes();
-                ops = planning::changes(&self.shards, stored, &published.scale(own, stored), disk_free_limit);
+                ops =
+                    planning::changes(&self.shards, stored, &published, &published.scale(own, stored), disk_free_limit);
             }
         }
         for op in ops {

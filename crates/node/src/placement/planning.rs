@@ -10,14 +10,20 @@ use serde_json::{Value, json};
 use shards::Shards;
 use topology::ShardId;
 
-use super::Scale;
 use super::stored::{StoredPlacement, raw, request_recovery, request_replan, set_plan, set_record};
+use super::{PublishedSettings, Scale};
 
 /// The default number of shards per node, once the nodes outnumber the replication factor. Fewer would spread the load unevenly.
 const SHARDS_PER_NODE: u32 = 4;
 
 /// The changes of one planning step. The caller leads the metadata, and has applied its earlier changes.
-pub(crate) fn changes(shards: &Shards, stored: &StoredPlacement, scale: &Scale, disk_free_limit: u64) -> Vec<AdminOp> {
+pub(crate) fn changes(
+    shards: &Shards,
+    stored: &StoredPlacement,
+    published: &PublishedSettings,
+    scale: &Scale,
+    disk_free_limit: u64,
+) -> Vec<AdminOp> {
     let (peers, map) = (shards.peers(), shards.membership().shard_map());
     let members = map.rules().without_standbys(&peers.members());
     let is_partial = members.len() > scale.factor;
@@ -31,7 +37,11 @@ pub(crate) fn changes(shards: &Shards, stored: &StoredPlacement, scale: &Scale, 
     // A recovered shard must not wait for the nodes whose failure has caused the recovery.
     let planned = if stored.recoveries.is_empty() { stored.planned_nodes() } else { Vec::new() };
     let may_return = |node: &MemberId| planned.contains(node) && peers.downtime(*node) <= scale.replace_after;
-    let is_eligible = |node: &MemberId| !stored.shrunk.contains(node) && (connected.contains(node) || may_return(node));
+    // A node that has just joined would count as a zone of its own, and a move to it would continue after it has published its zone.
+    let has_known_zone = |node: &MemberId| map.rules().zones.is_empty() || published.0.contains_key(node);
+    let is_eligible = |node: &MemberId| {
+        !stored.shrunk.contains(node) && has_known_zone(node) && (connected.contains(node) || may_return(node))
+    };
     let eligible: Vec<MemberId> = members.iter().copied().filter(is_eligible).collect();
     let mut inputs = if is_partial { plan_inputs(map.rules(), scale.factor, &eligible) } else { Value::Null };
     if is_partial && eligible.len() < scale.factor {
