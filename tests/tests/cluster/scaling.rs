@@ -337,7 +337,8 @@ fn a_node_is_not_forgotten_while_the_leader_of_its_shard_has_just_lost_the_major
     let followers: Vec<&str> = voters.filter(|name| number_of(name) != leader).collect();
     let http = Http::of(cluster.node(leader));
     for name in &followers {
-        cluster.kill(number_of(name));
+        // A stopping node transfers its leaderships, so every shard keeps a connected leader.
+        cluster.stop(number_of(name));
         let is_down = |node: &Value| node["name"] == *name && node["running"] == false;
         eventually("the node is down", || http.get("/api/nodes").as_array().expect("a list").iter().any(is_down));
     }
