@@ -653,6 +653,20 @@ fn accept_damage_does_not_cover_a_later_read_error() {
 }
 
 #[test]
+fn accept_damage_does_not_cover_later_corruption() {
+    let (files, _) = make(true);
+    let (fs, open) = on_simulated_disk(&files);
+    let (store, ..) = open(options().accept_damage()).unwrap();
+    let location = store.log.entries(GROUP, Index(5), 0).unwrap()[0].location;
+    // Reading the whole log evicts that entry from the cache.
+    Model::read(&store.log, GROUP).unwrap();
+    let path = Path::new("data").join(&files.logs()[0]);
+    assert!(fs.damage(&path, location.offset.into(), 1));
+    // A leader would replicate a lost entry as an empty one.
+    assert_eq!(damage(store.log.entries(GROUP, Index(5), 0).err().expect("the entry is corrupt")).file, path);
+}
+
+#[test]
 fn an_accepted_header_does_not_hide_the_later_loss_of_the_file_before_it() {
     let (files, _) = make(true);
     for (corrupt, lost) in [(1, 0), (2, 1)] {

@@ -189,7 +189,7 @@ impl Log {
                             damaged.clone_from(&chunk.read_error);
                             return false;
                         }
-                        Some(spoilt) if self.shared.accepts(place.file, spoilt) => {
+                        Some(spoilt) if self.shared.was_accepted_at_startup(place.file, &[*spoilt]) => {
                             StoredEntry { location, lost: Some(payload), ..StoredEntry::lost(index, term) }
                         }
                         Some(spoilt) => {
@@ -416,7 +416,7 @@ impl Shared {
         Ok(chunk)
     }
 
-    /// `accept_damage` does not cover a later read error, which can be transient.
+    /// `accept_damage` does not cover a later fault. A read error can be transient, and other nodes may have joined and have a copy.
     fn was_accepted_at_startup(&self, number: FileNumber, spoilt: &[Spoilt]) -> bool {
         let state = self.state.read();
         state.files.get(&number).is_some_and(|file| spoilt.iter().all(|it| file.accepted.contains(&it.frame)))
@@ -427,12 +427,6 @@ impl Shared {
             file.note_read_error();
             self.read_errors.note(FileId::log(number), error);
         }
-    }
-
-    /// Whether an operator knows of this damage.
-    fn accepts(&self, number: FileNumber, spoilt: &Spoilt) -> bool {
-        let state = self.state.read();
-        self.options.accept_damage || state.files.get(&number).is_some_and(|file| file.accepted.contains(&spoilt.frame))
     }
 
     /// A file of the log, for reading.
