@@ -121,8 +121,11 @@ impl FileSystem for DiskFs {
         let mut files = Vec::new();
         for entry in fs::read_dir(dir)? {
             let entry = entry?;
-            let (is_file, bytes) = match entry.metadata() {
-                // Another thread has renamed or removed the file since the directory was read.
+            // Opening follows a symbolic link, so a link must not look like a missing file. Recovery would truncate its target.
+            let metadata =
+                entry.metadata().and_then(|it| if it.is_symlink() { fs::metadata(entry.path()) } else { Ok(it) });
+            let (is_file, bytes) = match metadata {
+                // Another thread has renamed or removed the file since the directory was read, or a link has no target.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 // The file must not look missing, nor hide the others.
                 Err(error) if crate::is_read_error(&error) => (!entry.file_type().is_ok_and(|it| it.is_dir()), 0),

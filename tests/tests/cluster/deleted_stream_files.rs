@@ -92,3 +92,21 @@ fn a_single_node_reports_a_missing_directory() {
     node.restart();
     assert!(is_reported(&node), "{}", node.log());
 }
+
+#[test]
+fn a_file_that_was_moved_and_linked_is_not_missing() {
+    let mut node = Node::start_with(CONFIG);
+    let arguments = table([("x-queue-type", text("stream"))]);
+    Wire::open(&node).call(queue_declare("stream").with(|m| (m.durable, m.arguments) = (true, arguments)));
+    fill(&node);
+    await_compaction(&node);
+    node.kill();
+    let elsewhere = tempfile::tempdir().expect("a temporary directory");
+    for path in files(&node.data_dir().join("streams"), ".segment") {
+        let target = elsewhere.path().join(path.file_name().expect("a file has a name"));
+        fs::copy(&path, &target).and_then(|_| fs::remove_file(&path)).expect("the file can be moved");
+        std::os::unix::fs::symlink(target, path).expect("the directory is writable");
+    }
+    node.restart();
+    assert_has_all(&node, "stream", COUNT);
+}
