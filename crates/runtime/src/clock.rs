@@ -65,6 +65,12 @@ pub fn set_offsets(now_ms: u64, latest_ms: u64) {
     with_offsets(|offsets| offsets.set(now_ms, latest_ms));
 }
 
+/// Stops [`now_ms`] at this time until the next call, so that a jump of the monotonic clock expires nothing. Call it after
+/// [`set_offsets`].
+pub fn set_ceiling(time_ms: u64) {
+    with_offsets(|offsets| offsets.ceiling_ms.store(time_ms, Ordering::Release));
+}
+
 /// Sets whether this node's system clock alone decides the cluster time. [`latest_ms`] then follows a forward step at once.
 pub fn set_sole_voter(is_sole_voter: bool) {
     with_offsets(|offsets| offsets.is_sole_voter.store(is_sole_voter, Ordering::Relaxed));
@@ -80,12 +86,19 @@ pub(crate) struct Offsets {
     /// Zero until the first reading or the first call of [`Offsets::set`].
     now_ms: AtomicU64,
     latest_ms: AtomicU64,
+    /// A cluster time; see [`set_ceiling`].
+    ceiling_ms: AtomicU64,
     is_sole_voter: AtomicBool,
 }
 
 impl Offsets {
     pub(crate) const fn new() -> Self {
-        Self { now_ms: AtomicU64::new(0), latest_ms: AtomicU64::new(0), is_sole_voter: AtomicBool::new(false) }
+        Self {
+            now_ms: AtomicU64::new(0),
+            latest_ms: AtomicU64::new(0),
+            ceiling_ms: AtomicU64::new(u64::MAX),
+            is_sole_voter: AtomicBool::new(false),
+        }
     }
 
     fn set(&self, now_ms: u64, latest_ms: u64) {
@@ -95,6 +108,8 @@ impl Offsets {
     }
 
     pub(crate) fn bounds_ms(&self, monotonic_ms: u64, system_ms: impl FnOnce() -> u64) -> (u64, u64) {
+        // A reader that sees a raised ceiling also sees the offset that was corrected before.
+        let ceiling = self.ceiling_ms.load(Ordering::Acquire);
         let latest = self.latest_ms.load(Ordering::Acquire);
         let mut now = self.now_ms.load(Ordering::Relaxed);
         if now == 0 {
@@ -102,7 +117,7 @@ impl Offsets {
             now =
                 self.now_ms.compare_exchange(0, initial, Ordering::Relaxed, Ordering::Relaxed).err().unwrap_or(initial);
         }
-        (monotonic_ms.saturating_add(now), monotonic_ms.saturating_add(latest.max(now)))
+        (monotonic_ms.saturating_add(now).min(ceiling), monotonic_ms.saturating_add(latest.max(now)))
     }
 }
 
@@ -149,5 +164,14 @@ mod tests {
         assert_eq!(offsets.bounds_ms(30, || 9000), (31, 31));
         offsets.set(7000, 8000);
         assert_eq!(offsets.bounds_ms(40, || 9000), (7040, 8040));
+    }
+
+    #[test]
+    fn the_ceiling_stops_only_the_lower_bound() {
+        let offsets = Offsets::new();
+        offsets.set(7000, 7000);
+        offsets.ceiling_ms.store(7100, Ordering::Relaxed);
+        assert_eq!(offsets.bounds_ms(40, || 0), (7040, 7040));
+        assert_eq!(offsets.bounds_ms(5000, || 0), (7100, 12_000));
     }
 }

@@ -152,6 +152,15 @@ impl TimeAgreement {
             && self.time.is_some_and(|time| samples.confirmed.iter().any(|other| is_ahead_of(other, time)))
     }
 
+    /// Does not count an interval of the monotonic clock. If it has really passed, the time follows the majority as after a step.
+    /// The upper bound includes it until a majority has answered.
+    pub(crate) fn skip(&mut self, interval_ms: u64) {
+        if let Some(time) = &mut self.time {
+            time.earliest = time.earliest.saturating_sub(interval_ms);
+        }
+        self.step = None;
+    }
+
     /// Adjusts the time to the current samples.
     pub(crate) fn update(&mut self, monotonic_ms: u64, samples: &Samples) {
         let majority = Bounds::of_quorum(&samples.clocks, samples.quorum());

@@ -23,6 +23,9 @@ use crate::wire::{ClockReport, NodeMessage};
 
 /// An older sample is ignored. Until then, the last sample of a failed voter postpones a step.
 const MAX_SAMPLE_AGE_MS: u64 = 5000;
+/// The most that the cluster time advances between two updates, which are at most a second apart. A longer gap is a pause of the process
+/// or a jump of its monotonic clock, and only the other voters can tell which. It grows with the election timeout.
+const MAX_UPDATE_GAP: Duration = Duration::from_secs(3);
 /// Reported times are capped at the largest time that queues can store.
 const MAX_TIME_MS: u64 = (1 << 48) - 1;
 /// How often a starting node checks whether it has enough samples.
@@ -72,6 +75,10 @@ struct TimeState {
     samples: BTreeMap<MemberId, Sample>,
     /// The outliers that the consensus core knows of.
     outliers: BTreeSet<MemberId>,
+    /// The monotonic time at which the cluster time stops without an update. A sole voter has none.
+    stops_at_ms: Option<u64>,
+    /// The monotonic time of the last update that came after such a stop. Samples that were requested before it are ignored.
+    resumed_ms: u64,
 }
 
 /// This node's part in the agreement on the cluster time.
@@ -163,7 +170,12 @@ impl ClusterTime {
 
         let mut state = self.state.lock();
         let (system_ms, monotonic_ms) = (clock::system_ms(), clock::monotonic_ms());
-        state.samples.retain(|_, sample| monotonic_ms <= sample.received_ms + MAX_SAMPLE_AGE_MS);
+        if let Some(stopped_ms @ 1..) = state.stops_at_ms.map(|at| monotonic_ms.saturating_sub(at)) {
+            state.agreement.skip(stopped_ms);
+            state.resumed_ms = monotonic_ms;
+        }
+        let resumed_ms = state.resumed_ms;
+        state.samples.retain(|_, it| it.sent_ms >= resumed_ms && monotonic_ms <= it.received_ms + MAX_SAMPLE_AGE_MS);
         let own = system_ms.saturating_sub(monotonic_ms);
         let clock_of = |voter: &MemberId| match *voter == self.peers.me() {
             true => Some(Bounds::exact(own)),
@@ -186,6 +198,11 @@ impl ClusterTime {
         }
         let time = state.agreement.time().unwrap_or(Bounds::exact(0));
         clock::set_offsets(time.earliest, time.latest);
+        let is_checked = samples.voters > 1 && samples.legacy_members == 0 && state.agreement.time().is_some();
+        let max_gap_ms = self.peers.timeouts().scale(MAX_UPDATE_GAP).as_millis();
+        state.stops_at_ms =
+            is_checked.then_some(monotonic_ms.saturating_add(u64::try_from(max_gap_ms).unwrap_or(u64::MAX)));
+        clock::set_ceiling(state.stops_at_ms.map_or(u64::MAX, |at| at.saturating_add(time.earliest)));
         clock::set_sole_voter(samples.voters == 1 && configuration.voters.contains(&self.peers.me()));
         if let Some(step_ms) = state.agreement.pending_step_ms().filter(|_| !was_stepping) {
             tracing::warn!(step_ms, "system clocks have stepped forwards; the cluster time follows in 10 seconds");
@@ -244,6 +261,20 @@ mod tests {
             let mut agreement = TimeAgreement::default();
             agreement.update(0, &Samples { own: TRUE, voters: 1, clocks, confirmed, ..Samples::default() });
             assert_eq!(agreement.time(), confirmed_ms.map(Bounds::exact));
+        }
+    }
+
+    #[test]
+    fn a_gap_in_the_monotonic_clock_counts_only_if_the_other_voters_have_seen_it() {
+        const GAP: u64 = AHEAD - TRUE;
+        for offset_of_others in [TRUE - GAP, TRUE] {
+            let mut agreement = TimeAgreement::default();
+            assert_eq!(update(&mut agreement, TRUE, 0, 0), TRUE);
+            agreement.skip(GAP);
+            agreement.update(GAP, &Samples { own: TRUE, voters: 3, ..Samples::default() });
+            assert_eq!(agreement.time(), Some(Bounds { earliest: TRUE - GAP, latest: TRUE }));
+            update(&mut agreement, offset_of_others, GAP, GAP);
+            assert_eq!(update(&mut agreement, offset_of_others, GAP + 11_000, GAP + 11_000), offset_of_others);
         }
     }
 
