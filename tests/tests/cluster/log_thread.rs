@@ -55,7 +55,7 @@ impl Publisher {
 
     fn publish_until_hosted(&mut self, node: &Node) {
         eventually("the node hosts a connection", || {
-            (0..4).for_each(|_| self.publish(0));
+            (0..16).for_each(|_| self.publish(0));
             hosted_connections(node) > 0
         });
     }

@@ -8,6 +8,8 @@ const LIGHT_SCORE: u8 = 8;
 const PENALTY: u8 = 3;
 /// The light polls that a connection must make after it has left the log thread by itself, so that it does not move back and forth.
 const BACKOFF_POLLS: u16 = 1000;
+/// The same for an inter-node connection. It is lower, because an election drives the connection away, and all clients depend on it.
+const LINK_BACKOFF_POLLS: u16 = 64;
 
 /// The kinds of shards for which a connection had input in a poll.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -23,8 +25,7 @@ pub struct SentTo {
 pub struct Traffic {
     bytes: u32,
     score: u8,
-    /// The score after a return to the workers.
-    initial_score: u8,
+    is_link: bool,
     backoff: u16,
     is_hosted: bool,
     /// Counts the returns to the workers. A hosted task that sees another count has been evicted.
@@ -34,7 +35,7 @@ pub struct Traffic {
 impl Traffic {
     /// An inter-node connection moves with its first light poll. Hosted clients gain only if it has moved before them.
     pub(crate) fn of_link() -> Self {
-        Self { score: LIGHT_SCORE - 1, initial_score: LIGHT_SCORE - 1, ..Self::default() }
+        Self { score: LIGHT_SCORE - 1, is_link: true, ..Self::default() }
     }
 
     /// Counts bytes that were read or written.
@@ -72,8 +73,9 @@ impl Traffic {
 
     /// The connection returns to the workers.
     pub(super) fn end_hosting(&mut self) {
-        self.backoff = if self.is_still_light() { 0 } else { BACKOFF_POLLS };
-        (self.score, self.is_hosted, self.stay) = (self.initial_score, false, self.stay.wrapping_add(1));
+        let (score, backoff) = if self.is_link { (LIGHT_SCORE - 1, LINK_BACKOFF_POLLS) } else { (0, BACKOFF_POLLS) };
+        self.backoff = if self.is_still_light() { 0 } else { backoff };
+        (self.score, self.is_hosted, self.stay) = (score, false, self.stay.wrapping_add(1));
     }
 
     pub(super) fn has_become_light(&self) -> bool {
