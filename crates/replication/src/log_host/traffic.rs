@@ -6,6 +6,9 @@ const LIGHT_BYTES: usize = 256 * 1024;
 const LIGHT_SCORE: u8 = 8;
 /// The score that a poll with other traffic loses. Three quarters of the polls must be light for the score to hold.
 const PENALTY: u8 = 3;
+/// A connection leaves when its handovers have cost this much more than its light polls have earned. Handovers come in bursts, for
+/// example while a worker handles a shard's timer, or until an inter-node connection has moved.
+const MAX_HANDOVER_DEBT: u8 = 32 * PENALTY;
 /// The light polls that a connection must make after it has left the log thread by itself, so that it does not move back and forth.
 const BACKOFF_POLLS: u16 = 1000;
 /// The same for an inter-node connection. It is lower, because an election drives the connection away, and all clients depend on it.
@@ -25,6 +28,7 @@ pub struct SentTo {
 pub struct Traffic {
     bytes: u32,
     score: u8,
+    handover_debt: u8,
     is_link: bool,
     backoff: u16,
     is_hosted: bool,
@@ -49,6 +53,7 @@ impl Traffic {
         if bytes <= LIGHT_BYTES && sent_to.durable && !sent_to.transient {
             self.score = LIGHT_SCORE.min(self.score + 1);
             self.backoff = self.backoff.saturating_sub(1);
+            self.handover_debt = self.handover_debt.saturating_sub(1);
         } else if bytes > LIGHT_BYTES || sent_to.transient {
             self.score = self.score.saturating_sub(PENALTY);
         }
@@ -58,7 +63,7 @@ impl Traffic {
     /// wake-ups.
     pub fn count_handover(&mut self) {
         if self.is_hosted {
-            self.score = self.score.saturating_sub(PENALTY);
+            self.handover_debt = self.handover_debt.saturating_add(PENALTY);
         }
     }
 
@@ -75,6 +80,7 @@ impl Traffic {
     pub(super) fn end_hosting(&mut self) {
         let (score, backoff) = if self.is_link { (LIGHT_SCORE - 1, LINK_BACKOFF_POLLS) } else { (0, BACKOFF_POLLS) };
         self.backoff = if self.is_still_light() { 0 } else { backoff };
+        self.handover_debt = 0;
         (self.score, self.is_hosted, self.stay) = (score, false, self.stay.wrapping_add(1));
     }
 
@@ -83,7 +89,7 @@ impl Traffic {
     }
 
     pub(super) fn is_still_light(&self) -> bool {
-        self.score > 0
+        self.score > 0 && self.handover_debt < MAX_HANDOVER_DEBT
     }
 }
 
@@ -108,7 +114,9 @@ mod tests {
         poll(&mut traffic, LIGHT_SCORE, 100, DURABLE);
         assert!(traffic.has_become_light());
         traffic.begin_hosting();
-        (0..3).for_each(|_| traffic.count_handover());
+        (1..MAX_HANDOVER_DEBT / PENALTY).for_each(|_| traffic.count_handover());
+        assert!(traffic.is_still_light());
+        traffic.count_handover();
         traffic.end_hosting();
         poll(&mut traffic, BACKOFF_POLLS - 1, 100, DURABLE);
         assert!(!traffic.has_become_light());
