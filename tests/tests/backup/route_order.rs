@@ -1,6 +1,6 @@
 //! A publisher that finds a restored exchange also finds its routes.
 
-use std::process::Stdio;
+use std::process::{Child, Stdio};
 
 use amq_protocol::protocol::{AMQPClass, confirm};
 use amq_protocol::types::FieldTable;
@@ -42,20 +42,21 @@ fn source() -> Node {
         "bindings": bindings,
     });
     let node = Node::start();
-    let path = node.directory().join("definitions.json");
-    std::fs::write(&path, definitions.to_string()).expect("written");
-    node.ctl_ok(&["import_definitions", path.to_str().expect("UTF-8")]);
+    import(&node, &definitions);
     node
 }
 
-#[test]
-fn a_restored_exchange_routes_its_first_message() {
-    let (source, cluster) = (source(), Cluster::start());
-    cluster.is_whole();
-    let [_, restoring, serving] = cluster.nodes();
-    let mut running = command("restore", &restoring.data_dir(), &back_up(&source), &[]);
+fn import(node: &Node, definitions: &Value) {
+    let path = node.directory().join("definitions.json");
+    std::fs::write(&path, definitions.to_string()).expect("written");
+    node.ctl_ok(&["import_definitions", path.to_str().expect("UTF-8")]);
+}
+
+/// Starts a restore on `restoring`. Returns as soon as a client of `serving` finds the exchange `entry`.
+fn restore_until_entry(source: &Node, restoring: &Node, serving: &Node) -> (Child, Wire) {
+    let mut running = command("restore", &restoring.data_dir(), &back_up(source), &[]);
     let mut running = running.stderr(Stdio::piped()).spawn().expect("it runs");
-    let mut client = loop {
+    let client = loop {
         let has_exited = running.try_wait().expect("a status").is_some();
         let mut client = Wire::open(serving);
         client.call(confirm::Select::default());
@@ -65,9 +66,38 @@ fn a_restored_exchange_routes_its_first_message() {
         }
         assert!(!has_exited, "the restore has not created the exchange");
     };
+    (running, client)
+}
+
+/// Enough bindings that an import waits for their commit before it proposes the next change.
+fn batch_of_bindings(source: &str, queue: &str) -> Vec<Value> {
+    Vec::from_iter((0..4096).map(|key| binding(source, queue, "queue", &key.to_string())))
+}
+
+#[test]
+fn a_restored_exchange_routes_its_first_message() {
+    let (source, cluster) = (source(), Cluster::start());
+    cluster.is_whole();
+    let [_, restoring, serving] = cluster.nodes();
+    let (running, mut client) = restore_until_entry(&source, restoring, serving);
     client.publish("entry", "last", "first").all_confirmed(1..=1);
     succeeds(running.wait_with_output().expect("it exits"));
     client.has_ready("end", 1);
+}
+
+#[test]
+fn a_crash_does_not_separate_a_queue_from_its_pause() {
+    let (source, mut target) = (Node::start(), Node::start());
+    let definitions = json!({
+        "queues": [{"name": "q", "paused": true, "arguments": {"x-dead-letter-exchange": "entry"}}],
+        "exchanges": [{"name": "entry", "type": "direct"}],
+        "bindings": batch_of_bindings("entry", "q"),
+    });
+    import(&source, &definitions);
+    let (running, _client) = restore_until_entry(&source, &target, &target);
+    target.restart();
+    running.wait_with_output().expect("it exits");
+    assert_eq!(target.ctl_ok(&["list_queues", "-s", "paused"]), "true\n");
 }
 
 #[test]

@@ -14,7 +14,7 @@ use topology::strip_crlf;
 use topology::{ConnectionId, DECLARED_BY, ExchangeDeclare, ExchangeKind, Presence, QueueDeclare, values};
 
 use super::export::not_definitions;
-use super::route_order::{Resource, declared_resource};
+use super::route_order::{Position, Resource, declared_resource};
 use super::{ImportReport, MAX_DEFINITIONS_BYTES};
 use crate::policy_selection::is_own_export;
 use crate::{Admin, AdminError, parameters, users, vhosts};
@@ -213,10 +213,10 @@ impl Admin {
             self.plan_section("bindings", section_of(document, "bindings")?, import, report)
         };
         planned.extend(bindings);
-        let groups = self.route_groups(&Vec::from_iter(planned.iter().map(|it| &it.change)));
-        let mut ordered: Vec<(usize, Planned)> = groups.into_iter().zip(planned).collect();
-        ordered.sort_by_key(|(group, _)| *group);
-        let sizes: Vec<usize> = ordered.chunk_by(|one, next| one.0 == next.0).map(<[_]>::len).collect();
+        let positions = self.route_positions(&Vec::from_iter(planned.iter().map(|it| &it.change)));
+        let mut ordered: Vec<(Position, Planned)> = positions.into_iter().zip(planned).collect();
+        ordered.sort_by_key(|(position, _)| *position);
+        let sizes: Vec<usize> = ordered.chunk_by(|one, next| one.0.group == next.0.group).map(<[_]>::len).collect();
         let planned: Vec<Planned> = ordered.into_iter().map(|(_, planned)| planned).collect();
         self.apply_planned(planned, sizes, report).await;
         Ok(())

@@ -26,6 +26,15 @@ impl Resource {
     }
 }
 
+/// The place of a change in the order of an import.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Position {
+    /// The changes of a group share one log entry.
+    pub(super) group: usize,
+    /// The pause or the update of a queue comes last in its group, because only consecutive declarations become visible together.
+    sets_state: bool,
+}
+
 /// The queue or exchange that a change declares.
 pub(super) fn declared_resource(change: &Change) -> Option<Resource> {
     let (name, is_queue) = match &change.op {
@@ -65,11 +74,11 @@ impl Graph {
 }
 
 impl Admin {
-    /// The group of each change. The groups must be applied in ascending order, and the changes of a group in the given order.
-    pub(super) fn route_groups(&self, changes: &[&Change]) -> Vec<usize> {
+    /// The position of each change. The changes must be applied in ascending order, and those with one position in the given order.
+    pub(super) fn route_positions(&self, changes: &[&Change]) -> Vec<Position> {
         let mut graph = Graph::default();
         let mut arguments: BTreeMap<usize, &FieldTable> = BTreeMap::new();
-        // The vertex of each change, and whether the change follows the group of that vertex.
+        // The vertex of each change, and whether the change sets the state of a queue.
         let mut owners: Vec<(usize, bool)> = Vec::with_capacity(changes.len());
         for &change in changes {
             let owner = if let Op::BindQueue(binding) | Op::BindExchange(binding) = &change.op {
@@ -97,7 +106,7 @@ impl Admin {
             vertex += 1;
         }
         let components = components(&graph.edges);
-        owners.into_iter().map(|(vertex, follows)| 2 * components[vertex] + usize::from(follows)).collect()
+        owners.into_iter().map(|(vertex, sets_state)| Position { group: components[vertex], sets_state }).collect()
     }
 
     /// The alternate exchange of an exchange, or the dead letter target of a queue. `arguments` is `None` for an existing one.
