@@ -7,8 +7,9 @@ use amq_protocol::types::FieldTable;
 use serde_json::{Value, json};
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::methods::{consume, exchange_declare, queue_bind};
+use warrenmq_tests::mqtt::{self, Connect};
 use warrenmq_tests::wire::Payload;
-use warrenmq_tests::{Node, Wire, With as _};
+use warrenmq_tests::{Node, Wire, With as _, eventually};
 
 use crate::safeguards::back_up;
 use crate::{command, declare, restore, succeeds};
@@ -98,6 +99,27 @@ fn a_crash_does_not_separate_a_queue_from_its_pause() {
     target.restart();
     running.wait_with_output().expect("it exits");
     assert_eq!(target.ctl_ok(&["list_queues", "-s", "paused"]), "true\n");
+}
+
+#[test]
+fn a_clean_mqtt_session_that_begins_during_a_restore_keeps_no_restored_subscription() {
+    let (source, target) = (mqtt::start(""), mqtt::start(""));
+    Connect::persistent("device").to(&source).subscribed("secret", 1).disconnect();
+    // Each exchange precedes the one that is bound to it, so the subscription is restored several batches after `entry`.
+    let chain = ["entry", "second", "third", "fourth", "amq.topic"];
+    let mut bindings = Vec::new();
+    for pair in chain.windows(2) {
+        bindings.extend(batch_of_bindings(pair[0], "q"));
+        bindings.push(binding(pair[1], pair[0], "exchange", "unused"));
+    }
+    let exchanges = Vec::from_iter(chain[..4].iter().map(|name| json!({"name": name, "type": "direct"})));
+    import(&source, &json!({"queues": [{"name": "q"}], "exchanges": exchanges, "bindings": bindings}));
+    let (running, _client) = restore_until_entry(&source, &target, &target);
+    let mut device = Connect::clean("device").to(&target);
+    // The restore can close the connection before its SUBACK.
+    device.send(&mqtt::packet(0x82, &[&[0, 1, 0][..], &mqtt::string("public"), &[1]].concat()));
+    running.wait_with_output().expect("it exits");
+    eventually("the restored subscription is gone", || !target.ctl_ok(&["list_bindings"]).contains("secret"));
 }
 
 #[test]

@@ -166,10 +166,8 @@ impl Admin {
             };
             let Some(vhost) = self.node.vhost(&connection.vhost) else { continue };
             let owner = vhost.mqtt().session(client_id).and_then(|session| session.owner);
-            let is_changed = |queue: &QueueName| {
-                mqtt.changed.contains(queue)
-                    && vhost.read().find_queue(&queue[1]).is_none_or(|it| it.exclusive_owner.is_none())
-            };
+            // This includes a clean session. Its exclusive queue gets the bindings that the import planned before that queue existed.
+            let is_changed = |queue: &QueueName| mqtt.changed.contains(queue);
             if connection.protocol.contains("MQTT")
                 && owner.is_none_or(|owner| !mqtt.connections.contains(&owner.connection))
                 && queues_of(vhost.name(), client_id).iter().any(is_changed)
