@@ -202,3 +202,26 @@ fn a_subscription_that_appears_during_a_restore_delivers_no_forbidden_topic() {
         assert_eq!(device.receive().payload, b"public");
     });
 }
+
+#[test]
+fn a_subscription_from_an_interrupted_restore_delivers_no_forbidden_topic() {
+    let (source, node) = (mqtt::start(""), mqtt::start(""));
+    Connect::persistent("device").to(&source).subscribed("secret", 1).disconnect();
+    let path = back_up(&source);
+    interrupt_after_definitions(&node, &path, || {});
+    eventually("the restore has ended", || node.ctl_ok(&["problems"]).contains("restore was interrupted"));
+    Connect::clean("device").to(&node).disconnect();
+    node.ctl_ok(&["add_user", "device", "password"]);
+    node.ctl_ok(&["set_permissions", "device", ".*", ".*", ".*"]);
+    node.ctl_ok(&["set_topic_permissions", "device", "amq.topic", ".*", "^public"]);
+    let mut device = Connect::persistent("device").login("device", "password").to(&node).subscribed("public", 1);
+    // A restore leaves this binding if its node fails before it has closed the connection.
+    Wire::open(&node).call(queue_bind("mqtt-subscription-deviceqos1", "amq.topic", "secret"));
+    for topic in ["secret", "public"] {
+        Connect::clean("writer").to(&node).publish(&Publish::new(topic, topic, 1));
+    }
+    assert_eq!(device.receive().payload, b"public");
+    let notes = succeeds(restore(&node, &path, &["--if-exists", "skip"]));
+    assert!(notes.contains("disconnected MQTT client 'device'"), "{notes}");
+    device.closed();
+}

@@ -1,7 +1,7 @@
 //! Deliveries whose topic name matches no filter. The exchange matches routing keys, whose words are not always the topic's levels.
 
 use metadata::mqtt::session_queues;
-use metadata::{RESTORE, RESTORE_CLAIM_PREFIX};
+use metadata::{RESTORE, RESTORE_CLAIM_PREFIX, RESTORE_DEFINITIONS_PREFIX};
 use mqtt::convert::Stored;
 use mqtt::{Qos, SubscriptionOptions, topic};
 use queue::{Message, Outcome};
@@ -59,14 +59,12 @@ impl Adapter<'_> {
         Ok((Qos::AtLeastOnce, 0))
     }
 
-    /// Whether a running restore can have added a subscription for these words. It closes this connection only afterwards.
+    /// Whether a running or interrupted restore can have added a subscription for these words. It closes this connection only afterwards.
     fn may_match_restored_subscription(&self, words: &str) -> bool {
         let directory = self.mqtt.node.directory();
-        if !directory
-            .parameters()
-            .select(Some(""), Some(RESTORE), None)
-            .any(|(_, _, name, _)| name.starts_with(RESTORE_CLAIM_PREFIX))
-        {
+        if !directory.parameters().select(Some(""), Some(RESTORE), None).any(|(_, _, name, _)| {
+            name.starts_with(RESTORE_CLAIM_PREFIX) || name.starts_with(RESTORE_DEFINITIONS_PREFIX)
+        }) {
             return false;
         }
         let (topology, mapping) = (self.session.vhost().read(), mapping(&self.mqtt.node));
