@@ -135,8 +135,9 @@ impl TimeAgreement {
         Some(self.step?.target.saturating_sub(self.time?.earliest))
     }
 
+    /// Whether other nodes may rely on the time. After [`Self::skip`], it can be too early until a majority has answered.
     pub(crate) fn is_confirmed(&self) -> bool {
-        self.is_confirmed
+        self.is_confirmed && self.time.is_some_and(|time| time.earliest == time.latest)
     }
 
     pub(crate) fn status(&self) -> ClockStatus {
@@ -152,8 +153,8 @@ impl TimeAgreement {
             && self.time.is_some_and(|time| samples.confirmed.iter().any(|other| is_ahead_of(other, time)))
     }
 
-    /// Does not count an interval of the monotonic clock. If it has really passed, the time follows the majority as after a step.
-    /// The upper bound includes it until a majority has answered.
+    /// Does not count an interval of the monotonic clock. If it has really passed, the time follows another member, or else the system
+    /// clocks as after a step. The upper bound includes it until a majority has answered.
     pub(crate) fn skip(&mut self, interval_ms: u64) {
         if let Some(time) = &mut self.time {
             time.earliest = time.earliest.saturating_sub(interval_ms);
@@ -210,7 +211,9 @@ impl TimeAgreement {
     fn follow(&mut self, monotonic_ms: u64, offset: u64, samples: &Samples, bounds: Bounds) -> u64 {
         // A step that another member has already taken needs no delay. This node may have been suspended.
         let taken = samples.confirmed.iter().map(|time| time.earliest).max().unwrap_or(0);
-        let offset = offset.max(taken.min(bounds.earliest));
+        // A skipped interval that another member has counted has passed, even if the system clocks are behind the cluster time.
+        let before_skip = self.time.map_or(0, |time| time.latest);
+        let offset = offset.max(taken.min(bounds.earliest.max(before_skip)));
         let target = bounds.earliest;
         let step = self.step.map(|step| Step { target, lowest: step.lowest.min(target), ..step });
         // A delayed sample, or the last one of a failed voter, does not show that the step has lasted.
@@ -375,6 +378,21 @@ mod tests {
         let mut agreement = started(&samples(3, &[TRUE, TRUE]));
         let resumed = Samples { confirmed: exact(&[AHEAD, AHEAD]), ..samples(3, &[TRUE, AHEAD, AHEAD]) };
         assert_eq!(run(&mut agreement, 1..=1, &resumed), Some(Bounds::exact(AHEAD)));
+    }
+
+    #[test]
+    fn a_paused_node_returns_to_the_time_of_the_others_although_system_clocks_are_behind() {
+        for clocks in [[BEHIND, BEHIND], [TRUE, BEHIND]] {
+            let mut agreement = started(&samples(3, &[TRUE, TRUE]));
+            agreement.skip(60_000);
+            run(&mut agreement, 63..=63, &samples(3, &clocks[..1]));
+            assert!(!agreement.is_confirmed(), "this time would supersede that of the other nodes");
+            let resumed = Samples { confirmed: exact(&[TRUE]), ..samples(3, &clocks) };
+            // A time that is ahead of the system clocks loses one millisecond.
+            let expected = if clocks[0] == BEHIND { TRUE - 1 } else { TRUE };
+            assert_eq!(run(&mut agreement, 64..=64, &resumed), Some(Bounds::exact(expected)), "{clocks:?}");
+            assert!(agreement.is_confirmed());
+        }
     }
 
     #[test]

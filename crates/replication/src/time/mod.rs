@@ -138,6 +138,8 @@ impl ClusterTime {
     }
 
     pub(crate) fn report_clock(&self, member: MemberId, sent_ms: u64) {
+        // After a pause, the request can arrive before any update has noticed that the cluster time has stopped.
+        self.update_time();
         let report = {
             let agreement = &self.state.lock().agreement;
             let confirmed_ms = agreement.is_confirmed().then(clock::now_ms);
