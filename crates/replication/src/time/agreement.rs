@@ -186,7 +186,7 @@ impl TimeAgreement {
         } else {
             self.step = None;
         }
-        self.status = self.time.map(|time| status_of(time, samples, bounds)).unwrap_or_default();
+        self.status = self.time.map(|time| status_of(time, self.is_confirmed, samples, bounds)).unwrap_or_default();
     }
 
     /// Adopts the confirmed time of another member, or the time on which a majority of the system clocks agrees.
@@ -234,11 +234,13 @@ impl TimeAgreement {
     }
 }
 
-fn status_of(time: Bounds, samples: &Samples, bounds: Option<Bounds>) -> ClockStatus {
-    let uncertainty_ms = time.latest - time.earliest;
+fn status_of(time: Bounds, is_confirmed: bool, samples: &Samples, bounds: Option<Bounds>) -> ClockStatus {
+    let width_ms = time.latest - time.earliest;
+    // The bounds of a confirmed time differ only by a skipped interval. That is no disagreement, so new messages wait as for a step.
+    let uncertainty_ms = if is_confirmed { 0 } else { width_ms };
     let reference = bounds.map_or(time.earliest, |bounds| bounds.clamp(time.earliest));
     // Without an agreement it is unknown which clock is wrong.
-    let skew_ms = if uncertainty_ms > 0 { 0 } else { samples.own.abs_diff(reference) };
+    let skew_ms = if width_ms > 0 { 0 } else { samples.own.abs_diff(reference) };
     let others = Bounds::of_quorum(&samples.confirmed, samples.quorum());
     let is_ahead_of_others = others.is_some_and(|it| time.earliest.saturating_sub(it.latest) > MAX_LEADER_SKEW_MS);
     ClockStatus {
@@ -393,6 +395,16 @@ mod tests {
             assert_eq!(run(&mut agreement, 64..=64, &resumed), Some(Bounds::exact(expected)), "{clocks:?}");
             assert!(agreement.is_confirmed());
         }
+    }
+
+    /// Shard leaders would log messages with the upper bound, which postpones all later expiries in their queues.
+    #[test]
+    fn a_skipped_interval_is_not_a_disagreement_of_the_clocks() {
+        let mut agreement = started(&samples(3, &[TRUE, TRUE]));
+        agreement.skip(HOUR);
+        let time = run(&mut agreement, 3603..=3603, &samples(3, &[TRUE]));
+        assert_eq!(time, Some(Bounds { earliest: BEHIND, latest: TRUE }));
+        assert_eq!(agreement.status(), ClockStatus::default());
     }
 
     #[test]
