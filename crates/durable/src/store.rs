@@ -281,6 +281,8 @@ fn claim(fs: &dyn FileSystem, dir: &Path, accept_damage: bool) -> Result<(Box<dy
     if has_marker(dir, RETIRING)? {
         retire(dir).map_err(io("empty", dir))?;
     }
+    // A node that serves clients must first cancel an interrupted reset, which needs its marker.
+    has_marker(dir, LEAVING)?;
     rejoin::complete(dir)?;
     let loaded = match Identity::load(fs, dir) {
         // Under a new identity, the data would count as another node's.
@@ -378,14 +380,21 @@ pub fn mark_leaving(dir: &Path, is_leaving: bool) -> std::io::Result<()> {
     mark(dir, LEAVING, is_leaving)
 }
 
-/// Why the node of a data directory must not start, if its cluster has dismissed it.
+/// Why the node of a data directory must not start, if its cluster has dismissed it or a read error may hide that.
 #[must_use]
 pub fn dismissal(dir: &Path) -> Option<String> {
     let path = dir.join(DISMISSED);
     let mut reason = Vec::new();
     // The file counts even if its text is unreadable.
     let _ = std::fs::File::open(&path).map(|file| file.take(MAX_REASON_BYTES).read_to_end(&mut reason));
-    path.exists().then(|| format!("{} (recorded in {})", String::from_utf8_lossy(&reason), path.display()))
+    match path.try_exists() {
+        Ok(true) => Some(format!("{} (recorded in {})", String::from_utf8_lossy(&reason), path.display())),
+        Err(error) if storage::is_read_error(&error) => {
+            Some(format!("cannot look up {}: {error}; repair the file system", path.display()))
+        }
+        // Opening the store reports an unusable directory.
+        Ok(false) | Err(_) => None,
+    }
 }
 
 /// Deletes the record of a dismissal, if there is one.

@@ -258,7 +258,7 @@ fn a_node_does_not_serve_clients_while_an_io_error_hides_a_marker() {
     faults.attach(&mut setup);
     let mut node = Node::start_as(setup.clone());
     node.kill();
-    for name in ["erasing", "retiring", "rejoin", "awaiting-nodes"] {
+    for name in ["erasing", "retiring", "rejoin", "awaiting-nodes", "dismissed", "leaving"] {
         let marker = node.data_dir().join(name);
         fs::write(&marker, "").expect("the marker is created");
         faults.fail_lookup(&marker);
