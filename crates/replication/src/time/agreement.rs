@@ -162,6 +162,13 @@ impl TimeAgreement {
         self.step = None;
     }
 
+    /// Counts a skipped interval up to this time.
+    pub(crate) fn advance_to(&mut self, offset: u64) {
+        if let Some(time) = &mut self.time {
+            time.earliest = offset.min(time.latest).max(time.earliest);
+        }
+    }
+
     /// Adjusts the time to the current samples.
     pub(crate) fn update(&mut self, monotonic_ms: u64, samples: &Samples) {
         let majority = Bounds::of_quorum(&samples.clocks, samples.quorum());

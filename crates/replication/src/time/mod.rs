@@ -79,6 +79,32 @@ struct TimeState {
     stops_at_ms: Option<u64>,
     /// The monotonic time of the last update that came after such a stop. Samples that were requested before it are ignored.
     resumed_ms: u64,
+    /// By peer, the offsets of its system clock and of the cluster time before that stop. Empty once the time is certain again.
+    before_stop: BTreeMap<MemberId, (u64, u64)>,
+}
+
+impl TimeState {
+    /// Stops counting an interval of the monotonic clock, until a sample shows that it has passed.
+    fn skip(&mut self, interval_ms: u64, monotonic_ms: u64) {
+        let time = self.agreement.time().map_or(0, |time| time.earliest);
+        for (member, sample) in std::mem::take(&mut self.samples) {
+            self.before_stop.entry(member).or_insert((sample.system.earliest, time));
+        }
+        self.agreement.skip(interval_ms);
+        self.resumed_ms = monotonic_ms;
+    }
+
+    /// Adds a sample. The part of a skipped interval that the peer's clock has counted has passed, even if that clock is wrong.
+    fn add_sample(&mut self, from: MemberId, sample: Sample) {
+        if sample.sent_ms < self.resumed_ms {
+            return;
+        }
+        if let Some((system, time)) = self.before_stop.remove(&from) {
+            let jump_ms = system.saturating_sub(sample.system.latest);
+            self.agreement.advance_to(time.saturating_sub(jump_ms));
+        }
+        self.samples.insert(from, sample);
+    }
 }
 
 /// This node's part in the agreement on the cluster time.
@@ -154,8 +180,10 @@ impl ClusterTime {
     }
 
     pub(crate) fn clock_reported(&self, from: MemberId, report: ClockReport) {
+        // A stop of the cluster time must be noticed first, while the samples are from before it.
+        self.update_time();
         let sample = Sample::new(report, clock::monotonic_ms());
-        self.state.lock().samples.insert(from, sample);
+        self.state.lock().add_sample(from, sample);
         self.update_time();
     }
 
@@ -173,11 +201,9 @@ impl ClusterTime {
         let mut state = self.state.lock();
         let (system_ms, monotonic_ms) = (clock::system_ms(), clock::monotonic_ms());
         if let Some(stopped_ms @ 1..) = state.stops_at_ms.map(|at| monotonic_ms.saturating_sub(at)) {
-            state.agreement.skip(stopped_ms);
-            state.resumed_ms = monotonic_ms;
+            state.skip(stopped_ms, monotonic_ms);
         }
-        let resumed_ms = state.resumed_ms;
-        state.samples.retain(|_, it| it.sent_ms >= resumed_ms && monotonic_ms <= it.received_ms + MAX_SAMPLE_AGE_MS);
+        state.samples.retain(|_, sample| monotonic_ms <= sample.received_ms + MAX_SAMPLE_AGE_MS);
         let own = system_ms.saturating_sub(monotonic_ms);
         let clock_of = |voter: &MemberId| match *voter == self.peers.me() {
             true => Some(Bounds::exact(own)),
@@ -199,6 +225,9 @@ impl ClusterTime {
             let _ = self.superseded.set(());
         }
         let time = state.agreement.time().unwrap_or(Bounds::exact(0));
+        if time.earliest == time.latest {
+            state.before_stop.clear();
+        }
         clock::set_offsets(time.earliest, time.latest);
         let is_checked = samples.voters > 1 && samples.legacy_members == 0 && state.agreement.time().is_some();
         let max_gap_ms = self.peers.timeouts().scale(MAX_UPDATE_GAP).as_millis();
@@ -277,6 +306,26 @@ mod tests {
             assert_eq!(agreement.time(), Some(Bounds { earliest: TRUE - GAP, latest: TRUE }));
             update(&mut agreement, offset_of_others, GAP, GAP);
             assert_eq!(update(&mut agreement, offset_of_others, GAP + 11_000, GAP + 11_000), offset_of_others);
+        }
+    }
+
+    #[test]
+    fn a_wrong_clock_of_a_peer_still_tells_a_pause_from_a_jump() {
+        const GAP: u64 = 60_000;
+        const SLOW: u64 = TRUE - 3_600_000;
+        let peer = MemberId::from_raw(2).expect("not zero");
+        let sample = |sent_ms, system_ms| {
+            Sample::new(ClockReport { sent_ms, system_ms, confirmed_ms: None, is_outlier: false }, sent_ms)
+        };
+        for passed_ms in [0, GAP / 2, GAP] {
+            let mut state = TimeState::default();
+            update(&mut state.agreement, TRUE, 0, 0);
+            state.add_sample(peer, sample(0, SLOW));
+            state.skip(GAP, GAP);
+            state.add_sample(peer, sample(GAP - 1, SLOW + GAP));
+            assert!(state.samples.is_empty(), "it was requested before the time resumed");
+            state.add_sample(peer, sample(GAP, SLOW + passed_ms));
+            assert_eq!(state.agreement.time().map(|time| GAP + time.earliest), Some(TRUE + passed_ms));
         }
     }
 
