@@ -47,6 +47,17 @@ impl Machine {
         Box::new((tables, ready, upkeep))
     }
 
+    /// Settles the ready and delayed messages below `end`. Their return counts end before the commit, which at worst allows further
+    /// deliveries.
+    pub(crate) fn purge_below(&mut self, Sequence(end): Sequence) {
+        for &(first, last) in gaps_below(&self.held_and_leaving(), end).runs() {
+            self.forget_within(first, last);
+            for (first, last) in self.locations.live().within(first, last) {
+                self.journal.removed.push_run(first, last);
+            }
+        }
+    }
+
     /// Moves the held and leaving messages to new tables. Returns all other numbers, and the old tables.
     fn move_remaining(&mut self) -> (Intervals, Garbage) {
         let kept = self.held_and_leaving();
@@ -60,11 +71,7 @@ impl Machine {
             }
         }
         let keys = self.upkeep.as_mut().map(|upkeep| upkeep.keys.keep_only(&kept));
-        let starts = [0].into_iter().chain(kept.runs().iter().map(|&(_, last)| last + 1));
-        let ends = kept.runs().iter().map(|&(first, _)| first).chain([self.next.0]);
-        let mut others = Intervals::default();
-        starts.zip(ends).filter(|(first, end)| first < end).for_each(|(first, end)| others.push_run(first, end - 1));
-        (others, Box::new((slots, bodies, keys)))
+        (gaps_below(&kept, self.next.0), Box::new((slots, bodies, keys)))
     }
 
     /// Removes the slots and bodies of the ready and delayed messages. Returns these messages.
@@ -97,4 +104,13 @@ impl Machine {
         }
         all.sorted()
     }
+}
+
+/// The numbers below `end` that are not among the sorted `kept` ones.
+fn gaps_below(kept: &Intervals, end: u64) -> Intervals {
+    let starts = [0].into_iter().chain(kept.runs().iter().map(|&(_, last)| last + 1));
+    let ends = kept.runs().iter().map(|&(first, _)| first.min(end)).chain([end]);
+    let mut gaps = Intervals::default();
+    starts.zip(ends).filter(|(first, end)| first < end).for_each(|(first, end)| gaps.push_run(first, end - 1));
+    gaps
 }

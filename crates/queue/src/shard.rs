@@ -12,7 +12,7 @@ use crate::early::Aliases;
 use crate::host::{Budgets, Context, Slice};
 use crate::{
     Activity, Admission, Batch, Departure, Effect, Enqueue, FailedLetter, FailoverTimeouts, Garbage, Machine, Message,
-    Op, Outcome, QueueId, Release, Reply, Stamp, Token,
+    Op, Outcome, QueueId, Release, Reply, Sequence, Stamp, Token,
 };
 
 mod lag;
@@ -58,6 +58,8 @@ pub struct Shard {
     ended: Option<FxHashMap<QueueId, Machine>>,
     /// See [`Shard::set_rejects_nothing`].
     rejects_nothing: bool,
+    /// Set only during [`Shard::execute_postponed`].
+    postponed_at: Option<Sequence>,
     failover_timeouts: FailoverTimeouts,
     aliases: Aliases,
     /// The idempotent publishes that [`Shard::apply`] has accepted.
@@ -412,6 +414,7 @@ impl Shard {
             let Op::DeadLetterDone { .. } = op else { return answer(token, Reply::Gone, effects) };
             entry.machine.extend_drain(now);
         }
+        let first_newer = self.postponed_at.filter(|&at| at < entry.machine.next_sequence());
         let departure = match op {
             Op::Detach { .. } => admission.departure(connection),
             _ => Departure::Client,
@@ -441,9 +444,16 @@ impl Shard {
                 // It reads nothing, so it cannot pause.
                 let _ = machine.prepare_states(&mut cx);
                 let messages = machine.counts().ready + machine.delayed();
-                let (indexed, remains) = (machine.slots.len(), machine.purge());
+                let indexed = machine.slots.len();
+                let remains: Garbage = match first_newer {
+                    Some(end) => {
+                        machine.purge_below(end);
+                        Box::new(())
+                    }
+                    None => machine.purge(),
+                };
                 machine.purge_letters();
-                answer(token, Reply::Purged(messages), effects);
+                answer(token, Reply::Purged(messages - machine.counts().ready - machine.delayed()), effects);
                 self.work.free(indexed, remains);
                 self.mark(queue);
             }
@@ -515,7 +525,7 @@ impl Shard {
                 // As in RabbitMQ, a plain classic queue is empty if it has only unacknowledged messages.
                 let unacked = machine.settings().rule(|limits| limits.tracks_returns.then_some(counts.unacked));
                 let messages = counts.ready + delayed + unacked.unwrap_or(0);
-                if if_unused && counts.consumers > 0 {
+                if if_unused && (counts.consumers > 0 || first_newer.is_some()) {
                     answer(token, Reply::InUse, effects);
                 } else if if_empty && (messages > 0 || machine.has_unsent_letters()) {
                     answer(token, Reply::NotEmpty, effects);

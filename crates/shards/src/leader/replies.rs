@@ -4,7 +4,7 @@
 //! the next leader evaluates its conditions again. A committed request does not run again, because the log has its result.
 
 use durable::{BatchId, BatchResult, BatchResults};
-use queue::{Effect, Op, Token};
+use queue::{Effect, Op, Sequence, Shard, Token};
 use rustc_hash::FxHashMap;
 
 use super::{Context, Environment};
@@ -16,9 +16,20 @@ pub(super) struct WithheldReplies {
     replies: FxHashMap<(u64, BatchId, Token), (Effect, Option<u64>)>,
     /// A reply has no entry yet. This is not a property of the open entry, which a large message can close in mid-turn.
     needs_entry: bool,
+    /// For the requests that wait for a late node: the number of the first message that has arrived after them.
+    postponed: FxHashMap<(u64, BatchId, Token), Sequence>,
 }
 
 impl WithheldReplies {
+    /// Notes that an op has to wait. Only its first attempt counts.
+    pub(super) fn note_wait(&mut self, connection: u64, id: BatchId, op: &Op, queues: &Shard) {
+        if let Op::Purge { token: Some(token), .. } | Op::Delete { token: Some(token), .. } = op
+            && let Some(at) = queues.postpones_removal_at(op)
+        {
+            self.postponed.entry((connection, id, *token)).or_insert(at);
+        }
+    }
+
     /// Executes an op of a batch. Returns `false` if its reply waits for the log; the op is then passed here again after each commit.
     pub(super) fn execute(
         &mut self,
@@ -45,8 +56,8 @@ impl WithheldReplies {
             cx.effects.push(reply);
             return true;
         }
-        let start = cx.effects.len();
-        cx.queues.execute(connection, op.clone(), cx.connections, cx.effects);
+        let (start, postponed_at) = (cx.effects.len(), self.postponed.remove(&key));
+        cx.queues.execute_postponed(connection, (op.clone(), postponed_at), cx.connections, cx.effects);
         let mut new_effects = cx.effects.iter().enumerate().skip(start);
         let Some((at, result)) = new_effects.find_map(|(at, it)| Some((at, removal_result(it)?))) else { return true };
         results.record(id, result);

@@ -212,9 +212,11 @@ impl Leader {
                 _ if from.is_none() && !cx.forwarder.is_unanswered(id.number, connection, op) => {}
                 _ => {
                     let committed = self.proposals.last_committed();
-                    if cx.queues.must_wait(op, cx.connections, cx.effects)
-                        || !self.replies.execute(connection, id, op, committed, &mut self.results, cx)
-                    {
+                    if cx.queues.must_wait(op, cx.connections, cx.effects) {
+                        self.replies.note_wait(connection, id, op, cx.queues);
+                        return Some(index);
+                    }
+                    if !self.replies.execute(connection, id, op, committed, &mut self.results, cx) {
                         return Some(index);
                     }
                     if from.is_none() {

@@ -496,6 +496,24 @@ fn rule_17_the_wait_ends_with_the_report_the_death_of_the_node_or_the_timeout() 
 }
 
 #[test]
+fn rule_17_a_postponed_removal_spares_newer_messages() {
+    let (queue, token) = (QUEUE, Some(TOKEN));
+    let delete = Op::Delete { queue, if_unused: true, if_empty: false, token };
+    for (op, remaining) in [(Op::Purge { queue, token }, 1), (delete, 3)] {
+        let mut it = with_late_node(|_| {});
+        it.send(2, [op]);
+        it.receive(Request::Batch(queue::Batch { connection: CONNECTION + 2, ..batch(3, vec![publish(3)]) }));
+        it.turn();
+        it.commit();
+        it.node.dead_node.set(Some(member(3)));
+        it.turn();
+        it.commit();
+        assert_eq!(it.queues.queue(QUEUE).expect("it is not deleted").counts().ready, remaining);
+        assert_eq!(it.logged_messages(), remaining);
+    }
+}
+
+#[test]
 fn rule_17_a_queue_is_not_unused_while_a_node_is_late() {
     let expiry = QueueLimits { expires_ms: Some(1000), ..QueueLimits::default() };
     for (auto_delete, limits) in [(true, None), (false, Some(expiry))] {
