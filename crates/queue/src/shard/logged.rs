@@ -215,7 +215,13 @@ impl Shard {
                 !admission.may_get(holder.connection) || self.get_must_wait(queue, admission, effects)
             }
             _ if self.depends_on_reports(op) => true,
-            Op::Delete { queue, token: Some(_), .. } => self.deletion_must_wait(queue, admission, effects),
+            Op::Delete { queue, if_unused, if_empty, token: Some(_) } => {
+                if let Some(machine) = self.queue_mut(queue).filter(|_| !if_unused && !if_empty) {
+                    // The deletion also removes a late node's messages. The expired ones are dead-lettered first.
+                    machine.reservation.awaits_reports = false;
+                }
+                self.deletion_must_wait(queue, admission, effects)
+            }
             Op::Count { queue, .. } => self.count_must_wait(queue, admission, effects),
             _ => false,
         }
@@ -227,10 +233,9 @@ impl Shard {
         match *op {
             Op::Purge { queue, .. } => late(queue).is_some_and(Machine::may_have_late_holders),
             Op::Attach { queue, spec, .. } if spec.exclusive => late(queue).is_some_and(|it| it.consumers.len() == 0),
-            // Expired messages are dead-lettered before the deletion, and their expiry is suspended.
-            Op::Delete { queue, if_unused, token: Some(_), .. } => late(queue).is_some_and(|it| {
-                (if_unused && it.consumers.len() == 0) || (it.settings.dead_letters() && it.may_have_late_holders())
-            }),
+            Op::Delete { queue, if_unused: true, token: Some(_), .. } => {
+                late(queue).is_some_and(|it| it.consumers.len() == 0)
+            }
             _ => false,
         }
     }

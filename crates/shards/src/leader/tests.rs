@@ -514,6 +514,14 @@ fn rule_17_a_postponed_removal_spares_newer_messages() {
 }
 
 #[test]
+fn an_unconditional_deletion_does_not_wait_for_a_late_node() {
+    let limits = QueueLimits { dead_letters: true, ..QueueLimits::default() };
+    let mut it = with_late_node(|it| it.limits = Some(Box::new(limits)));
+    it.send(2, [Op::Delete { queue: QUEUE, if_unused: false, if_empty: false, token: Some(TOKEN) }]);
+    assert!(it.queues.queue(QUEUE).is_none());
+}
+
+#[test]
 fn rule_17_a_queue_is_not_unused_while_a_node_is_late() {
     let expiry = QueueLimits { expires_ms: Some(1000), ..QueueLimits::default() };
     for (auto_delete, limits) in [(true, None), (false, Some(expiry))] {
