@@ -12,6 +12,7 @@ use warrenmq_tests::node::binary;
 use warrenmq_tests::{Node, Starting, Wire, With, eventually};
 
 use crate::catch_up_and_repair::{CONFIG, await_compaction, files};
+use crate::scaling::join;
 
 /// No test lasts this long.
 const NO_TIMEOUT: &str = "cluster.full_restart_timeout = 600000\nlog.file = node.log\n";
@@ -80,6 +81,19 @@ fn a_majority_waits_for_the_voter_with_the_newest_log() {
     cluster.start_one(0);
     let nodes = waiting.map(|node| node.end().expect("the node starts"));
     Wire::open(&nodes[1]).has_ready("q", 2);
+}
+
+#[test]
+fn a_running_standby_does_not_end_the_wait_for_the_voters() {
+    let mut cluster = Cluster::start_with(NO_TIMEOUT);
+    publish(cluster.node(0), "first");
+    join(&mut cluster, "d", "cluster.standby = true\n", 0);
+    eventually("the standby has all data", || cluster.status(0).matches("has all data").count() == 4);
+    (0..3).for_each(|number| cluster.stop(number));
+    [1, 2].into_iter().for_each(|number| cluster.begin_to_start(number));
+    await_log(&cluster, 1, "waiting for the remaining voters");
+    cluster.start_missing();
+    Wire::open(cluster.node(1)).has_ready("q", 1);
 }
 
 /// The others continue without node 0. With `compacts`, they then compact their logs and restart.

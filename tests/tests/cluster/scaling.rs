@@ -113,7 +113,7 @@ fn assert_all_have(node: &Node, queues: usize, bodies: &[&str]) {
 }
 
 #[track_caller]
-fn join(cluster: &mut Cluster, name: &str, config: &str, seed: usize) {
+pub(crate) fn join(cluster: &mut Cluster, name: &str, config: &str, seed: usize) {
     let number = cluster.start_one_single(name, config);
     for command in [&["stop_app"][..], &["reset"], &["join_cluster", cluster.address(seed)], &["start_app"]] {
         cluster.node(number).ctl_ok(command);

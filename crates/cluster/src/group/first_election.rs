@@ -63,6 +63,13 @@ impl Group {
         }
     }
 
+    /// Lifts the restriction if one of the voters is among these nodes, which have not restarted.
+    pub(crate) fn end_wait_beside(&mut self, uninterrupted: &[MemberId]) {
+        if self.other_voters().any(|voter| uninterrupted.contains(&voter)) {
+            self.first_election = None;
+        }
+    }
+
     /// `None` if the member is not restricted.
     pub(crate) fn awaited_voters(&self) -> Option<AwaitedVoters> {
         let first = self.first_election.as_ref()?;

@@ -330,6 +330,11 @@ impl Node {
         self.each_group(|group, _| group.waive_absent_voters(&is_connected));
     }
 
+    /// Lifts the restriction of each group that has a voter among these nodes, which have not restarted.
+    pub fn end_wait_beside(&mut self, uninterrupted: &[MemberId]) {
+        self.each_group(|group, _| group.end_wait_beside(uninterrupted));
+    }
+
     /// The voters that the groups wait for. `None`: no group is restricted.
     pub fn awaited_voters(&self) -> Option<AwaitedVoters> {
         self.groups.values().filter_map(|group| group.lock().awaited_voters()).reduce(|mut all, group| {

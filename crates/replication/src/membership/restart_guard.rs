@@ -82,10 +82,14 @@ impl RestartGuard {
         self.poll_newest_log();
         let mut slot = self.voter_wait.lock();
         let Some(wait) = slot.as_mut() else { return };
-        let awaited = self.groups.inspect(Node::awaited_voters).flatten();
         let is_truncated = wait.risk == StartRisk::TruncatedLog;
+        let uninterrupted = self.histories.uninterrupted_peers();
+        if !is_truncated && !uninterrupted.is_empty() {
+            // A standby, or a node without a replica, also keeps running while all voters of a group restart.
+            self.groups.with_node(|node, _| node.end_wait_beside(&uninterrupted));
+        }
         let mut newest_log_until = None;
-        if let Some(awaited) = awaited.filter(|_| is_truncated || !self.histories.has_uninterrupted_peer()) {
+        if let Some(awaited) = self.groups.inspect(Node::awaited_voters).flatten() {
             let now = self.peers.now();
             wait.majority_since = awaited.has_majority.then(|| wait.majority_since.unwrap_or(now));
             let Some(waited) = wait.majority_since.map(|since| now - since) else { return };

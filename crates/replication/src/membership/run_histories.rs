@@ -10,6 +10,7 @@
 
 use std::collections::BTreeMap;
 
+use cluster::MemberId;
 use parking_lot::Mutex;
 use storage::{Snapshots, StorageError};
 
@@ -62,10 +63,12 @@ impl RunHistories {
         }
     }
 
-    /// Whether a peer has been running since before this node's start.
-    pub(crate) fn has_uninterrupted_peer(&self) -> bool {
+    /// The peers that have been running since before this node's start.
+    pub(crate) fn uninterrupted_peers(&self) -> Vec<MemberId> {
         let State { previous, current, .. } = &*self.state.lock();
-        current.iter().any(|(member, history)| *member != self.me && previous.get(member) == Some(history))
+        let peers =
+            current.keys().filter(|member| **member != self.me && previous.get(*member) == current.get(*member));
+        peers.copied().filter_map(MemberId::from_raw).collect()
     }
 
     /// Whether a peer has started since this node's previous run last heard of it.
