@@ -487,6 +487,19 @@ fn a_standby_is_not_recovered_while_the_metadata_has_a_majority() {
 }
 
 #[test]
+fn a_node_that_reaches_only_the_standby_loses_its_exclusive_queues() {
+    let (mut cluster, proxies) = Cluster::start_with_proxies("", |_| {});
+    join(&mut cluster, "d", "cluster.standby = true\n", 0);
+    eventually("the standby reaches all nodes", || cluster.status(3).contains("Running Nodes\n\na\nb\nc\nd\n"));
+    let mut owner = Wire::open(cluster.node(2));
+    owner.call(queue_declare("mine").with(|m| m.exclusive = true));
+    let exists = || cluster.node(0).ctl_ok(&["list_bindings"]).contains("mine");
+    assert!(exists());
+    (0..2).for_each(|other| proxies.sever(2, other));
+    eventually("the exclusive queue is deleted", || !exists());
+}
+
+#[test]
 fn a_single_node_adds_shards_and_keeps_them() {
     let mut node = Node::start_with("cluster.shards = 20\n");
     await_added_shards(&node, 20);

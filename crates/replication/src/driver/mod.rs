@@ -136,7 +136,8 @@ impl Driver {
             has_data: self.groups.has_entries(durable::METADATA),
             free_bytes: Some(if is_standby { u64::MAX } else { self.free_bytes.load(Ordering::Relaxed) }),
             is_standby: self.membership.wants_standby(),
-            links: self.peers.connected(),
+            // A node that reaches only a standby cannot serve its clients, so that link must not postpone its failure detection.
+            links: if is_standby { Vec::new() } else { self.peers.connected() },
         }
     }
 
