@@ -141,7 +141,9 @@ impl Client {
         outcome: Outcome,
         mut receive: impl FnMut(Got),
     ) -> Result<usize, Refusal> {
-        let (queue, no_ack) = (Name::new(queue)?, outcome == Outcome::Ack);
+        // In a cluster, a reply can be lost in a leader change. Only a message that needs an acknowledgement then returns to its queue.
+        let no_ack = outcome == Outcome::Ack && !self.session.node().peers().has_links();
+        let queue = Name::new(queue)?;
         let (mut messages, mut bytes) = (0, 0);
         while messages < count && bytes < MAX_GOT_BYTES {
             let reply = match self.call(|session| session.get(CHANNEL, &queue, no_ack)).await {
