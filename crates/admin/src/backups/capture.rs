@@ -38,12 +38,15 @@ struct Participants {
 }
 
 impl Participants {
-    /// Prefers this node's replica, and then the leader.
+    /// Prefers this node's replica unless it is about to move away, and then the leader.
     fn choose(node: &Node) -> Self {
         let (mut participants, connected) = (Self::default(), node.peers().connected());
+        let (map, me) = (node.membership().shard_map(), node.peers().me());
         for shard in node.shards().table().shard_ids() {
+            let is_leaving = !node.is_standby() && map.partial_record(shard).is_some_and(|it| !it.target.contains(&me));
             match node.groups().leader(shard).filter(|leader| connected.contains(leader)) {
                 _ if !has_majority(node, shard) => _ = participants.unavailable.insert(shard),
+                Some(leader) if is_leaving => participants.remote.entry(leader).or_default().push(shard),
                 _ if node.shards().reads_locally(shard) => participants.local.push(shard),
                 Some(leader) => participants.remote.entry(leader).or_default().push(shard),
                 None => _ = participants.unavailable.insert(shard),

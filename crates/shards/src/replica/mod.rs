@@ -403,6 +403,8 @@ impl Replica {
         if self.is_leader() || self.elected_in.is_some() {
             self.follow(None, clients);
         }
+        // The replica applies no further entries, and it stays until the backup that waits for a barrier has ended.
+        self.read_barriers.clear();
         self.transfers.stop(&self.state) & self.state.stop()
     }
 
