@@ -490,7 +490,9 @@ fn a_standby_is_not_recovered_while_the_metadata_has_a_majority() {
 fn a_node_that_reaches_only_the_standby_loses_its_exclusive_queues() {
     let (mut cluster, proxies) = Cluster::start_with_proxies("", |_| {});
     join(&mut cluster, "d", "cluster.standby = true\n", 0);
-    eventually("the standby reaches all nodes", || cluster.status(3).contains("Running Nodes\n\na\nb\nc\nd\n"));
+    eventually("the standby reaches all nodes", || {
+        (0..3).all(|node| cluster.status(node).matches("has all data").count() == 4)
+    });
     let mut owner = Wire::open(cluster.node(2));
     owner.call(queue_declare("mine").with(|m| m.exclusive = true));
     let exists = || cluster.node(0).ctl_ok(&["list_bindings"]).contains("mine");
