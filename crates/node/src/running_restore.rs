@@ -13,6 +13,14 @@ impl Node {
         owner.is_some_and(|(run, member)| !self.peers().has_ended(OwnerNode { run, member }))
     }
 
+    /// Whether a restore is running, or was interrupted while it changed definitions.
+    #[must_use]
+    pub fn has_restore_record(&self) -> bool {
+        let parameters = self.directory().parameters();
+        let mut names = parameters.of_component(RESTORE).map(|(_, name, _)| name);
+        names.any(|name| name.starts_with(RESTORE_CLAIM_PREFIX) || name.starts_with(RESTORE_DEFINITIONS_PREFIX))
+    }
+
     /// Whether a running restore can have queues that it has not declared yet.
     #[must_use]
     pub fn is_restoring_definitions(&self) -> bool {

@@ -2,9 +2,10 @@
 
 use std::path::PathBuf;
 
-use amq_protocol::types::FieldTable;
+use amq_protocol::protocol::BasicProperties;
+use amq_protocol::types::{AMQPValue, FieldTable};
 use stream_protocol::request::{Call, OffsetSpec};
-use warrenmq_tests::methods::queue_bind;
+use warrenmq_tests::methods::{publish, queue_bind, table, text};
 use warrenmq_tests::mqtt::{self, Connect, Publish};
 use warrenmq_tests::stream::{StreamClient, WITH_STREAMS};
 use warrenmq_tests::{Node, Wire, eventually};
@@ -204,24 +205,26 @@ fn a_subscription_that_appears_during_a_restore_delivers_no_forbidden_topic() {
 }
 
 #[test]
-fn a_subscription_from_an_interrupted_restore_delivers_no_forbidden_topic() {
-    let (source, node) = (mqtt::start(""), mqtt::start(""));
-    Connect::persistent("device").to(&source).subscribed("secret", 1).disconnect();
-    let path = back_up(&source);
-    interrupt_after_definitions(&node, &path, || {});
-    eventually("the restore has ended", || node.ctl_ok(&["problems"]).contains("restore was interrupted"));
-    Connect::clean("device").to(&node).disconnect();
+fn a_client_that_connected_during_a_restore_receives_no_forbidden_topic_after_it() {
+    let node = mqtt::start("");
+    let path = back_up(&node);
     node.ctl_ok(&["add_user", "device", "password"]);
     node.ctl_ok(&["set_permissions", "device", ".*", ".*", ".*"]);
     node.ctl_ok(&["set_topic_permissions", "device", "amq.topic", ".*", "^public"]);
-    let mut device = Connect::persistent("device").login("device", "password").to(&node).subscribed("public", 1);
-    // A restore leaves this binding if its node fails before it has closed the connection.
-    Wire::open(&node).call(queue_bind("mqtt-subscription-deviceqos1", "amq.topic", "secret"));
+    let mut device = None;
+    interrupt_after_definitions(&node, &path, || {
+        device = Some(Connect::persistent("device").login("device", "password").to(&node).subscribed("public", 1));
+    });
+    // A restore leaves this binding if a failure prevents it from closing the connection.
+    let mut client = Wire::open(&node);
+    client.call(queue_bind("mqtt-subscription-deviceqos1", "amq.topic", "secret"));
+    eventually("the restore has ended", || node.ctl_ok(&["problems"]).contains("restore was interrupted"));
+    succeeds(restore(&node, &path, &["--if-exists", "skip"]));
+    let copy =
+        BasicProperties::default().with_headers(table([("CC", AMQPValue::FieldArray(vec![text("secret")].into()))]));
+    client.publish_with(publish("amq.topic", "other"), copy, "copy");
     for topic in ["secret", "public"] {
-        Connect::clean("writer").to(&node).publish(&Publish::new(topic, topic, 1));
+        client.publish("amq.topic", topic, topic);
     }
-    assert_eq!(device.receive().payload, b"public");
-    let notes = succeeds(restore(&node, &path, &["--if-exists", "skip"]));
-    assert!(notes.contains("disconnected MQTT client 'device'"), "{notes}");
-    device.closed();
+    assert_eq!(device.expect("it has connected").receive().payload, b"public");
 }

@@ -31,8 +31,6 @@ pub(super) struct MqttPlan {
     unchecked: BTreeSet<QueueName>,
     /// The queues that get other subscriptions.
     changed: BTreeSet<QueueName>,
-    /// The unchecked queues that can have a subscription from an interrupted restore, which has not closed their connections.
-    unverified: BTreeSet<QueueName>,
     /// The IDs of the connections that own a session.
     connections: BTreeSet<u64>,
 }
@@ -118,13 +116,9 @@ impl Admin {
 
         let route = |binding: &Value| fields(binding, ["vhost", "destination", "source", "routing_key"]);
         let routes: BTreeSet<_> = items(existing, "bindings").iter().map(route).collect();
-        let follows_interruption = self.nodes_with_pending_definitions().next().is_some();
         retain(definitions, "bindings", |binding| {
             let Some(queue) = bound_queue(binding) else { return true };
             let is_new = !routes.contains(&route(binding));
-            if follows_interruption && !is_new && mqtt.unchecked.contains(&queue) {
-                mqtt.unverified.insert(queue.clone());
-            }
             if let Some(&reason) = mqtt.protected.get(&queue).or_else(|| withheld.get(&queue)) {
                 withheld.extend(is_new.then_some((queue, reason)));
                 return false;
@@ -139,7 +133,7 @@ impl Admin {
         mqtt
     }
 
-    /// Closes the connections that began after `mqtt` was planned and whose sessions the restore changes, and the unverified ones.
+    /// Closes the connections that began after `mqtt` was planned and whose sessions the restore changes.
     /// Their next CONNECT loads and authorizes the whole session. The definitions must be imported.
     pub(super) async fn close_late_mqtt_clients(
         &mut self,
@@ -172,11 +166,10 @@ impl Admin {
             };
             let Some(vhost) = self.node.vhost(&connection.vhost) else { continue };
             let owner = vhost.mqtt().session(client_id).and_then(|session| session.owner);
-            let is_late = owner.is_none_or(|owner| !mqtt.connections.contains(&owner.connection));
             // This includes a clean session. Its exclusive queue gets the bindings that the import planned before that queue existed.
-            let is_changed =
-                |queue: &QueueName| (is_late && mqtt.changed.contains(queue)) || mqtt.unverified.contains(queue);
+            let is_changed = |queue: &QueueName| mqtt.changed.contains(queue);
             if connection.protocol.contains("MQTT")
+                && owner.is_none_or(|owner| !mqtt.connections.contains(&owner.connection))
                 && queues_of(vhost.name(), client_id).iter().any(is_changed)
                 && self.close_connection(&connection.pid, "a restore has changed the MQTT session").await.is_ok()
             {

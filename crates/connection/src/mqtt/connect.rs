@@ -456,6 +456,7 @@ impl Adapter<'_> {
         encode::connack(self.wire.outbox.buffer(), self.mqtt.version, Reason::SUCCESS, is_present, &properties);
         (self.mqtt.phase, self.wire.phase, self.mqtt.farewell.is_loaded) =
             (Phase::Connected, protocol::Phase::Running, true);
+        self.mqtt.farewell.began_during_restore = self.mqtt.node.has_restore_record();
         self.resume_exchanges(stored.packet_ids.clone());
         if stored.is_resumed {
             self.mqtt.farewell.is_resumed = true;

@@ -119,6 +119,8 @@ struct Farewell {
     is_loaded: bool,
     /// The session had an earlier connection, possibly of another user.
     is_resumed: bool,
+    /// A restore was running or interrupted at the CONNACK, so the session can get subscriptions that this connection has not authorized.
+    began_during_restore: bool,
     /// The routing key of a will that must be published.
     will_key: Option<Box<str>>,
     expiry_secs: u32,

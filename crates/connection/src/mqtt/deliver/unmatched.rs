@@ -1,7 +1,6 @@
 //! Deliveries whose topic name matches no filter. The exchange matches routing keys, whose words are not always the topic's levels.
 
 use metadata::mqtt::session_queues;
-use metadata::{RESTORE, RESTORE_CLAIM_PREFIX, RESTORE_DEFINITIONS_PREFIX};
 use mqtt::convert::Stored;
 use mqtt::{Qos, SubscriptionOptions, topic};
 use queue::{Message, Outcome};
@@ -51,7 +50,7 @@ impl Adapter<'_> {
         // The message preceded an UNSUBSCRIBE, or it was routed by another binding or the default exchange. In a resumed session,
         // another user can have ended the subscription. A key with one of these characters can be a false match of an ended one.
         let needs_permission = exchange == self.settings().exchange
-            && (self.mqtt.farewell.is_resumed || key.contains(['/', '+']))
+            && (self.mqtt.farewell.is_resumed || self.mqtt.farewell.began_during_restore || key.contains(['/', '+']))
             || self.may_match_restored_subscription(&words);
         if is_false_match || needs_permission && !self.may_read(key)? {
             return Err(Outcome::Ack.into());
@@ -59,12 +58,9 @@ impl Adapter<'_> {
         Ok((Qos::AtLeastOnce, 0))
     }
 
-    /// Whether a running or interrupted restore can have added a subscription for these words. It closes this connection only afterwards.
+    /// Whether a restore can have added a subscription for these words. A failure can prevent it from closing this connection.
     fn may_match_restored_subscription(&self, words: &str) -> bool {
-        let directory = self.mqtt.node.directory();
-        if !directory.parameters().select(Some(""), Some(RESTORE), None).any(|(_, _, name, _)| {
-            name.starts_with(RESTORE_CLAIM_PREFIX) || name.starts_with(RESTORE_DEFINITIONS_PREFIX)
-        }) {
+        if !self.mqtt.farewell.began_during_restore && !self.mqtt.node.has_restore_record() {
             return false;
         }
         let (topology, mapping) = (self.session.vhost().read(), mapping(&self.mqtt.node));
