@@ -7,6 +7,7 @@ use std::process::Output;
 
 use amq_protocol::types::FieldTable;
 use serde_json::Value;
+use stream_protocol::Code;
 use stream_protocol::request::Call;
 use warrenmq_tests::methods::{table, text};
 use warrenmq_tests::stream::{StreamClient, WITH_STREAMS};
@@ -85,6 +86,17 @@ fn corrupt_stream_chunks_are_omitted_and_later_offsets_are_kept() {
         assert_restores_the_rest(&path);
     }
     eventually("the problem is listed", || node.ctl_ok(&["problems"]).contains("backup is incomplete"));
+}
+
+#[test]
+fn a_stream_without_an_intact_message_is_restored_without_stored_offsets() {
+    let (node, target) = (node_with_a_stream(), Node::start_with(WITH_STREAMS));
+    (0..10).for_each(|number| assert_eq!(corrupt(&node.data_dir().join("streams"), number), 1));
+    let path = node.directory().join("directory");
+    assert!(is_incomplete(backup(&node, &path, &[])).contains("lacks 10 corrupt messages of stream 's'"));
+    succeeds(restore(&target, &path, &[]));
+    let query = Call::QueryOffset { reference: "ahead", stream: "s" };
+    assert_eq!(StreamClient::open(&target).code(&query), Code::NoOffset);
 }
 
 #[test]

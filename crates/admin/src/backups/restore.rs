@@ -355,6 +355,10 @@ impl Publisher {
                     "warning: {omitted} publishing IDs of {entry} are not restored, because their publishers can be using lower ones"
                 ));
             }
+            // A stream without a restored chunk starts at offset 0 again. Its stored offsets would skip the next messages.
+            if entry.live.is_empty() && entry.next > 0 {
+                restored.offsets.clear();
+            }
             self.publish(claim, target, batches::of_tracking(target, &restored)).await?;
         }
         Ok(())
