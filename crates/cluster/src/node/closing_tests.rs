@@ -20,6 +20,8 @@ struct Cluster {
     nodes: Vec<Node>,
     disks: Vec<(Writer, Arc<Reports>)>,
     now: Duration,
+    /// No node can store a snapshot.
+    is_disk_full: bool,
 }
 
 impl Cluster {
@@ -36,7 +38,7 @@ impl Cluster {
             (node, (writer, reports))
         };
         let (nodes, disks) = (0..3).map(open).unzip();
-        let mut cluster = Self { nodes, disks, now: Duration::ZERO };
+        let mut cluster = Self { nodes, disks, now: Duration::ZERO, is_disk_full: false };
         cluster.resize(3);
         cluster
     }
@@ -65,6 +67,7 @@ impl Cluster {
                 Event::PieceWanted { to, snapshot, .. } => {
                     node.snapshot_piece(GROUP, to, snapshot, 0, "x".into(), true)
                 }
+                Event::SnapshotPiece { .. } if self.is_disk_full => {}
                 Event::SnapshotPiece { snapshot, .. } => node.snapshot_stored(GROUP, snapshot, 1, now),
                 Event::Failed(fault) => panic!("{fault}"),
                 _ => {}
@@ -76,14 +79,19 @@ impl Cluster {
         }
     }
 
-    /// Makes the first nodes the only members, within three simulated seconds.
-    fn resize(&mut self, voters: usize) {
-        let voters: Vec<_> = (0..voters).map(member).collect();
-        self.nodes[0].set_members(GROUP, voters.clone(), Vec::new());
+    /// Simulates three seconds.
+    fn run(&mut self) {
         for _ in 0..300 {
             self.now += Duration::from_millis(10);
             (0..3).for_each(|host| self.step(host));
         }
+    }
+
+    /// Makes the first nodes the only members, within three simulated seconds.
+    fn resize(&mut self, voters: usize) {
+        let voters: Vec<_> = (0..voters).map(member).collect();
+        self.nodes[0].set_members(GROUP, voters.clone(), Vec::new());
+        self.run();
         let view = self.nodes[0].view(GROUP).unwrap();
         assert!(view.leading && view.configuration.voters == voters, "{view:?}");
     }
@@ -138,4 +146,21 @@ fn a_node_returns_only_through_a_snapshot_from_after_its_removal() {
     cluster.resize(3);
     assert!(cluster.nodes[2].view(GROUP).unwrap().compacted >= removal.index);
     assert!(!has_tombstone(&cluster.nodes[2].log, GROUP));
+}
+
+#[test]
+fn only_the_snapshot_of_a_standby_is_abandoned_for_compaction() {
+    let mut cluster = Cluster::new();
+    cluster.close_and_reopen();
+    cluster.is_disk_full = true;
+    cluster.nodes[0].set_members(GROUP, vec![member(0), member(1)], vec![member(2)]);
+    cluster.run();
+    let leader = &mut cluster.nodes[0];
+    let offered = leader.transfers.offers[&GROUP].snapshot.index;
+    leader.abandon_standby_snapshot(GROUP, offered.next());
+    leader.set_standbys([member(2)].into());
+    leader.abandon_standby_snapshot(GROUP, offered);
+    assert!(!leader.transfers.offers.is_empty());
+    leader.abandon_standby_snapshot(GROUP, offered.next());
+    assert!(leader.transfers.offers.is_empty());
 }

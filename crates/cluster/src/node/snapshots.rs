@@ -79,6 +79,16 @@ impl Node {
         receivers.into_iter().for_each(|to| self.abort_sending(group, to));
     }
 
+    /// Abandons the snapshot on offer if only standbys receive it, and it keeps the log from being compacted up to `up_to`.
+    pub fn abandon_standby_snapshot(&mut self, group: GroupId, up_to: Index) {
+        let Some(snapshot) = self.transfers.offers.get(&group).map(|offer| offer.snapshot) else { return };
+        let sending = self.transfers.sending.keys().filter(|(of, _)| *of == group);
+        let receivers: Vec<MemberId> = sending.map(|(_, to)| *to).collect();
+        if snapshot.index < up_to && !receivers.is_empty() && receivers.iter().all(|to| self.standbys.contains(to)) {
+            self.abandon_snapshot(group, snapshot);
+        }
+    }
+
     pub(super) fn release_offer(&mut self, group: GroupId) {
         if let Some(offer) = self.transfers.offers.remove(&group) {
             self.with_group(group, |group, _| group.withdraw_offer());

@@ -95,6 +95,13 @@ impl Log {
         self.shared.pool.is_space_low.store(is_low, Ordering::Relaxed);
     }
 
+    /// Whether the dead space must be freed soon: it is larger than the free disk space, or publishers already wait for space.
+    pub fn must_free_dead_space(&self) -> bool {
+        let shared = &self.shared;
+        shared.pool.blocks_publishers()
+            || shared.fs.free_bytes(&shared.dir).is_ok_and(|free| free < self.excess_bytes(Some(0)))
+    }
+
     /// Makes compaction free the dead space in the current files, even if it is below the usual threshold.
     pub fn reclaim_dead_space(&self) {
         let mut state = self.shared.state.write();
