@@ -7,7 +7,7 @@ use std::time::Duration;
 use cluster::placement::{Assignment, Rules};
 use cluster::{ClusterError, Configuration, GroupStart, MemberId};
 use durable::{METADATA, group_shard, shard_group};
-use inboxes::ShardInput;
+use inboxes::{FeatureLevel, ShardInput};
 use metadata::NodeRecord;
 use storage::{GroupId, Index};
 use tokio::sync::watch;
@@ -61,6 +61,8 @@ impl Membership {
     /// of an earlier epoch must have stopped when this node gets its metadata lease.
     pub fn set_standbys_and_epochs(&self, standbys: &BTreeSet<MemberId>, epochs: BTreeMap<GroupId, u64>) {
         self.peers.set_standbys(standbys);
+        let admits_all = standbys.is_empty() && epochs.is_empty();
+        self.peers.set_admission_level(if admits_all { FeatureLevel::BASE } else { FeatureLevel::PARTIAL_REPLICATION });
         let mut known = self.epochs.lock();
         let is_new = |(group, epoch): &(GroupId, u64)| known.get(group).is_none_or(|known| known < epoch);
         let mut raised: Vec<_> = epochs.into_iter().filter(is_new).collect();

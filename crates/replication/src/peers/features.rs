@@ -112,16 +112,24 @@ impl Peers {
         background::run(move || levels.save());
     }
 
-    /// Recomputes the lowest level. Connected nodes count as well: this node may not have applied their membership yet.
+    /// Records the lowest level with which the cluster admits a node, according to the applied metadata.
+    pub(crate) fn set_admission_level(&self, level: FeatureLevel) {
+        if self.admission_level.swap(level.0, Ordering::AcqRel) != level.0 {
+            self.update_common_level();
+        }
+    }
+
+    /// Recomputes the lowest level.
     pub(super) fn update_common_level(&self) {
         let connected: Vec<u64> =
             self.states.read().iter().filter(|peer| peer.has_announced()).map(|peer| peer.member.raw()).collect();
         let nodes = self.members.read();
         // The write lock orders concurrent updates.
         let known = self.levels.known.write();
-        let others = nodes.keys().chain(&connected).filter(|member| **member != self.me.raw());
+        let members = nodes.keys().copied().filter(|member| *member != self.me.raw());
+        let admission_level = FeatureLevel(self.admission_level.load(Ordering::Acquire));
         let own = if nodes.is_empty() { FeatureLevel::BASE } else { FeatureLevel::CURRENT };
-        let lowest = others.map(|member| known.of(*member)).fold(own, Ord::min);
+        let lowest = known.lowest(members, &connected, admission_level).min(own);
         self.common_level.store(lowest.0, Ordering::Release);
     }
 }

@@ -90,8 +90,10 @@ pub struct Peers {
     standbys: RwLock<BTreeSet<MemberId>>,
     /// The feature levels of the other nodes.
     levels: Arc<StoredLevels>,
-    /// The lowest feature level among the members and the connected nodes.
+    /// The lowest feature level among the members, and the connected nodes that can become members.
     common_level: AtomicU8,
+    /// The lowest feature level with which the cluster admits a node.
+    admission_level: AtomicU8,
     requests: Requests,
     /// The next unused number for a forwarding session.
     next_session: AtomicU64,
@@ -130,6 +132,7 @@ impl Peers {
             standbys: RwLock::default(),
             levels: Arc::new(StoredLevels::load(snapshots)),
             common_level: AtomicU8::new(0),
+            admission_level: AtomicU8::new(0),
             requests: Requests::new(admin_requests),
             next_session: AtomicU64::new(1),
             pauses: PauseDetector::new(SHORT_PAUSE),

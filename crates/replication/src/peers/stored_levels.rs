@@ -37,6 +37,18 @@ impl KnownLevels {
         self.levels.get(&member).is_some_and(|known| *known < level)
     }
 
+    /// The lowest level of the members and the connected nodes. A connected node counts because this node may not have applied its
+    /// membership yet. One below `admission_level` does not, because it stays connected while the cluster refuses it.
+    pub(crate) fn lowest(
+        &self,
+        members: impl Iterator<Item = u64>,
+        connected: &[u64],
+        admission_level: FeatureLevel,
+    ) -> FeatureLevel {
+        let joining = connected.iter().map(|node| self.of(*node)).filter(|level| *level >= admission_level);
+        members.map(|member| self.of(member)).chain(joining).fold(FeatureLevel::CURRENT, Ord::min)
+    }
+
     pub(crate) fn list(&self) -> Vec<(u64, FeatureLevel)> {
         self.levels.iter().map(|(&member, &level)| (member, level)).collect()
     }
@@ -130,6 +142,16 @@ mod tests {
         assert!(!known.update(1, FeatureLevel::CURRENT, &reported[..1], |_| true));
         assert_eq!(known.of(2), FeatureLevel::STREAMS);
         assert_eq!(KnownLevels::decode(&known.encode()).list(), known.list());
+    }
+
+    #[test]
+    fn a_refused_node_does_not_lower_the_level() {
+        let (mut known, required) = (KnownLevels::default(), FeatureLevel::PARTIAL_REPLICATION);
+        known.update(1, FeatureLevel::CURRENT, &[], |_| true);
+        known.update(2, FeatureLevel::STREAMS, &[], |_| true);
+        assert_eq!(known.lowest([1].into_iter(), &[1, 2], required), FeatureLevel::CURRENT);
+        assert_eq!(known.lowest([1].into_iter(), &[1, 2], FeatureLevel::BASE), FeatureLevel::STREAMS);
+        assert_eq!(known.lowest([1, 2].into_iter(), &[1], required), FeatureLevel::STREAMS);
     }
 
     #[test]
