@@ -181,6 +181,16 @@ impl Machine {
         self.slots.get(sequence.0).copied()
     }
 
+    /// Like [`Self::ensure_slot`], for a message that is about to leave the ready ones. If its size is unknown, so is the total of the
+    /// others, which is then measured again before a limit in bytes applies.
+    pub(crate) fn ensure_slot_to_take(&mut self, sequence: Sequence) -> Option<Slot> {
+        let is_unindexed = self.slots.get(sequence.0).is_none() && self.ready.normal.contains(sequence.0);
+        if is_unindexed && !self.unindexed.is_estimated(sequence.0) {
+            self.unindexed.mark_estimated(self.next);
+        }
+        self.ensure_slot(sequence)
+    }
+
     /// Indexes a message in the state that the log has recorded for it. `counted` is its part of the unindexed bytes.
     fn add_slot(&mut self, sequence: Sequence, slot: Slot, counted: u64) {
         self.unindexed.subtract(sequence.0, 1, counted);

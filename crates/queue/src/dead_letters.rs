@@ -311,7 +311,7 @@ impl Machine {
     /// Settles a letter, and leaves it to the caller to log the removal. Returns `false` if it is settled already, or is held.
     /// The message can also be ready or delayed, because an earlier leader may have sent it without logging that.
     pub(crate) fn take_letter(&mut self, sequence: Sequence) -> bool {
-        if self.ensure_slot(sequence).is_none_or(|slot| slot.state == State::Held) {
+        if self.ensure_slot_to_take(sequence).is_none_or(|slot| slot.state == State::Held) {
             return false;
         }
         self.unlink(sequence);

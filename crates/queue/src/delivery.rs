@@ -249,7 +249,7 @@ impl Machine {
     /// Gives a ready or delayed message to the consumer that received it from an earlier leader, or before its commit.
     /// Returns whether the message was available.
     pub(crate) fn claim(&mut self, sequence: Sequence, consumer: ConsumerId) -> bool {
-        if !self.ensure_slot(sequence).is_some_and(|slot| matches!(slot.state, State::Ready | State::Delayed)) {
+        if !self.ensure_slot_to_take(sequence).is_some_and(|slot| matches!(slot.state, State::Ready | State::Delayed)) {
             return false;
         }
         self.unlink(sequence);

@@ -58,7 +58,10 @@ impl Machine {
     /// Settles the messages that a mover acknowledges without holding them, because it picked them under an earlier leader.
     pub(crate) fn settle_moved(&mut self, sequences: &Intervals, outcome: Outcome) {
         for sequence in sequences.iter().filter(|_| outcome == Outcome::Ack) {
-            if self.ensure_slot(sequence).is_some_and(|slot| matches!(slot.state, State::Ready | State::Delayed)) {
+            if self
+                .ensure_slot_to_take(sequence)
+                .is_some_and(|slot| matches!(slot.state, State::Ready | State::Delayed))
+            {
                 self.unlink(sequence);
                 self.discard(sequence);
             }

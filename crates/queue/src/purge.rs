@@ -50,6 +50,8 @@ impl Machine {
     /// Settles the ready and delayed messages below `end`. Their return counts end before the commit, which at worst allows further
     /// deliveries.
     pub(crate) fn purge_below(&mut self, Sequence(end): Sequence) {
+        // The sizes of the purged messages are not read, so the total of the others becomes an estimate.
+        self.unindexed.mark_estimated(self.next);
         for &(first, last) in gaps_below(&self.held_and_leaving(), end).runs() {
             self.forget_within(first, last);
             for (first, last) in self.locations.live().within(first, last) {

@@ -19,6 +19,8 @@ const MESSAGES: u64 = 200_000;
 #[derive(Default)]
 struct Host {
     body_bytes: usize,
+    /// The bodies from this message on have eight bytes.
+    small_from: Option<u64>,
     has_priorities: bool,
     lost: Option<u64>,
     /// This message has the highest priority and a TTL of one millisecond.
@@ -38,7 +40,9 @@ struct Host {
 impl Host {
     fn message(&self, number: u64) -> LoadedMessage {
         let mut body = number.to_le_bytes().to_vec();
-        body.resize(self.body_bytes.max(8), 0);
+        if self.small_from.is_none_or(|first| number < first) {
+            body.resize(self.body_bytes.max(8), 0);
+        }
         let priority = self.has_priorities.then_some((number * 7 % 10) as u8);
         let enqueued_at_ms = if self.fresh == Some(number) { u32::MAX.into() } else { 0 };
         let expiring = Stamp { enqueued_at_ms: 1, ttl_ms: 1, priority: Some(9) };
@@ -513,6 +517,27 @@ fn a_limit_in_bytes_drops_nothing_because_of_an_estimate() {
         leader.shard.begin(1, 1, true);
         leader.finish();
         assert_eq!((leader.figures().counts.ready, leader.figures().ready_bytes), (ready, ready * 8));
+    }
+}
+
+#[test]
+fn a_backlog_is_measured_again_after_its_large_messages_were_adopted_or_purged() {
+    for is_purged in [false, true] {
+        let limits = QueueLimits { max_length_bytes: Some(11_000), ..QueueLimits::default() };
+        let mut leader = Leader::new(limits, Host { body_bytes: 1000, small_from: Some(10), ..Host::default() }, 10, 1);
+        leader.finish();
+        let small = Chunk { count: 20, bytes: 240, body_bytes: 160, file: 2, length: 50, ..Chunk::default() };
+        leader.shard.queue_mut(QUEUE).expect("it exists").enqueue_stored(small);
+        if is_purged {
+            let purge = (Op::Purge { queue: QUEUE, token: None }, Some(Sequence(10)));
+            leader.shard.execute_postponed(1, purge, &mut leader.host, &mut Vec::new());
+        } else {
+            let held = (0..10).map(Sequence).collect();
+            leader.shard.adopt(&Holding { queue: QUEUE, consumer: WORKER, spec: None, arrival: 0, held });
+        }
+        leader.execute(Op::Count { queue: QUEUE, token: Token(1) });
+        leader.finish();
+        assert_eq!((leader.figures().counts.ready, leader.figures().ready_bytes), (20, 160));
     }
 }
 
