@@ -277,17 +277,20 @@ impl Machine {
         }
     }
 
-    /// Drops the stalled letters. Those in flight, and those of a queue whose target accepts them, get one attempt.
-    pub(crate) fn purge_letters(&mut self) {
+    /// Drops the stalled letters below `end`. Those in flight, and those of a queue whose target accepts them, get one attempt.
+    pub(crate) fn purge_letters(&mut self, end: Sequence) {
         let Some(letters) = self.upkeep.as_mut().map(|upkeep| &mut upkeep.letters) else { return };
         let in_flight = letters.in_flight.values_mut().map(|(letter, _)| letter);
-        letters.waiting.iter_mut().chain(in_flight).for_each(|letter| letter.is_purged = true);
+        letters.waiting.iter_mut().chain(in_flight).for_each(|letter| letter.is_purged |= letter.sequence < end);
         let waiting = if std::mem::take(&mut letters.is_stalled) {
             std::mem::take(&mut letters.waiting)
         } else {
             VecDeque::new()
         };
-        letters.take_parked().into_iter().chain(waiting).for_each(|letter| self.remove_letter(letter.sequence));
+        let stalled = letters.take_parked().into_iter().chain(waiting);
+        let (purged, newer): (Vec<Unsent>, Vec<Unsent>) = stalled.partition(|letter| letter.sequence < end);
+        newer.into_iter().rev().for_each(|letter| letters.waiting.push_front(letter));
+        purged.into_iter().for_each(|letter| self.remove_letter(letter.sequence));
     }
 
     /// Removes letters that their target queues have confirmed.

@@ -452,7 +452,8 @@ impl Shard {
                     }
                     None => machine.purge(),
                 };
-                machine.purge_letters();
+                let end = first_newer.unwrap_or(machine.next_sequence());
+                machine.purge_letters(end);
                 answer(token, Reply::Purged(messages - machine.counts().ready - machine.delayed()), effects);
                 self.work.free(indexed, remains);
                 self.mark(queue);

@@ -651,6 +651,27 @@ fn parked_letters_hold_no_memory_do_not_stop_deliveries_and_are_retried() {
 }
 
 #[test]
+fn a_postponed_purge_keeps_the_parked_letters_of_newer_messages() {
+    let limits = QueueLimits { message_ttl_ms: Some(100), dead_letters: true, ..QueueLimits::default() };
+    let mut leader = Leader::new(limits, Host::default(), 4, 4);
+    leader.now = 200;
+    let fail_all = |leader: &mut Leader| {
+        for _ in 0..10 {
+            for effect in leader.turn() {
+                let Effect::DeadLetter(letter) = effect else { continue };
+                let failed = FailedLetter { queue: QUEUE, sequence: letter.sequence, accepted_by: Vec::new() };
+                leader.shard.park_letters(vec![failed]);
+            }
+        }
+        leader.figures().dead_letters
+    };
+    assert_eq!(fail_all(&mut leader), 4);
+    let purge = (Op::Purge { queue: QUEUE, token: None }, Some(Sequence(3)));
+    leader.shard.execute_postponed(1, purge, &mut leader.host, &mut Vec::new());
+    assert_eq!(fail_all(&mut leader), 1);
+}
+
+#[test]
 fn a_get_does_not_cache_the_expired_backlog_that_it_skips() {
     const EXPIRED: u64 = 900;
     let limits = QueueLimits { message_ttl_ms: Some(100), dead_letters: true, ..QueueLimits::default() };
