@@ -117,15 +117,8 @@ impl Shard {
         self.command(connection, op, admission, effects);
     }
 
-    /// The number of the queue's next message, if the op is a purge or a deletion that waits for a late node.
-    #[must_use]
-    pub fn postpones_removal_at(&self, op: &Op) -> Option<Sequence> {
-        let (Op::Purge { queue, .. } | Op::Delete { queue, .. }) = *op else { return None };
-        self.queue(queue).filter(|_| self.depends_on_reports(op)).map(Machine::next_sequence)
-    }
-
-    /// Executes an op that was [postponed at](Self::postpones_removal_at) this message. Its client may have timed out since, so a purge
-    /// keeps the messages from that one on, and a deletion with `if_unused` fails if there are any.
+    /// Executes an op that was postponed when its queue's next message had the number `at`. Its client may have timed out since, so a
+    /// purge keeps the messages from that one on, and a deletion with `if_unused` fails if there are any.
     pub fn execute_postponed<A: Admission>(
         &mut self,
         connection: u64,

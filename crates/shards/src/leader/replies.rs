@@ -16,17 +16,19 @@ pub(super) struct WithheldReplies {
     replies: FxHashMap<(u64, BatchId, Token), (Effect, Option<u64>)>,
     /// A reply has no entry yet. This is not a property of the open entry, which a large message can close in mid-turn.
     needs_entry: bool,
-    /// For the requests that wait for a late node: the number of the first message that has arrived after them.
+    /// For the requests that wait while a node is late: the number of the first message that has arrived after them.
     postponed: FxHashMap<(u64, BatchId, Token), Sequence>,
 }
 
 impl WithheldReplies {
-    /// Notes that an op has to wait. Only its first attempt counts.
-    pub(super) fn note_wait(&mut self, connection: u64, id: BatchId, op: &Op, queues: &Shard) {
-        if let Op::Purge { token: Some(token), .. } | Op::Delete { token: Some(token), .. } = op
-            && let Some(at) = queues.postpones_removal_at(op)
-        {
-            self.postponed.entry((connection, id, *token)).or_insert(at);
+    /// Notes that these ops of a batch have to wait while a node is late. Only the first call for an op counts.
+    pub(super) fn note_wait(&mut self, connection: u64, id: BatchId, ops: &[Op], queues: &Shard) {
+        for op in ops {
+            if let Op::Purge { queue, token: Some(token) } | Op::Delete { queue, token: Some(token), .. } = *op
+                && let Some(machine) = queues.queue(queue)
+            {
+                self.postponed.entry((connection, id, token)).or_insert(machine.next_sequence());
+            }
         }
     }
 

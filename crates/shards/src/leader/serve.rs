@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use cluster::MemberId;
 use durable::BatchId;
-use queue::{Batch, Effect, Op, QueueId, Settings};
+use queue::{Batch, Effect, Op, QueueId, Settings, Shard};
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::batches::{BLOCKED, OpenBatch};
@@ -155,6 +155,7 @@ impl Leader {
         while let Some(id) = self.batches.ready_at(at, committed) {
             let OpenBatch { from, batch, next_op, .. } = self.batches.get_mut(id).clone();
             if waiting.contains(&batch.connection) {
+                self.note_wait(id, &batch, next_op.unwrap_or(0), cx.queues);
                 at += 1;
                 continue;
             }
@@ -213,7 +214,7 @@ impl Leader {
                 _ => {
                     let committed = self.proposals.last_committed();
                     if cx.queues.must_wait(op, cx.connections, cx.effects) {
-                        self.replies.note_wait(connection, id, op, cx.queues);
+                        self.note_wait(id, batch, index, cx.queues);
                         return Some(index);
                     }
                     if !self.replies.execute(connection, id, op, committed, &mut self.results, cx) {
@@ -226,6 +227,13 @@ impl Leader {
             }
         }
         None
+    }
+
+    /// The ops of a batch from `first` on have to wait. While a node is late, that can outlast their client's timeout.
+    fn note_wait(&mut self, id: BatchId, batch: &Batch, first: usize, queues: &Shard) {
+        if !self.reports.late.is_empty() {
+            self.replies.note_wait(batch.connection, id, batch.ops.get(first..).unwrap_or_default(), queues);
+        }
     }
 
     fn create(&mut self, queue: QueueId, received: &Settings, cx: &mut Context<'_, impl Environment>) {

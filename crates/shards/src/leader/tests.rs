@@ -2,7 +2,7 @@
 
 use durable::entry::{self, LogOp};
 use inboxes::{Event, Request, ShardSlot};
-use queue::{CommittedMessage, Overflow, QueueLimits, Reply};
+use queue::{CommittedMessage, Overflow, QueueLimits, Reply, Token};
 use storage::{FileId, FileNumber, Index, Location, Term};
 
 use super::*;
@@ -511,6 +511,20 @@ fn rule_17_a_postponed_removal_spares_newer_messages() {
         assert_eq!(it.queues.queue(QUEUE).expect("it is not deleted").counts().ready, remaining);
         assert_eq!(it.logged_messages(), remaining);
     }
+}
+
+#[test]
+fn rule_17_a_purge_behind_a_postponed_one_spares_newer_messages() {
+    let mut it = with_late_node(|_| {});
+    let purge = |token| Op::Purge { queue: QUEUE, token: Some(Token(token)) };
+    it.send(2, [purge(1), purge(2)]);
+    it.send(3, [purge(3)]);
+    it.receive(Request::Batch(queue::Batch { connection: CONNECTION + 2, ..batch(4, vec![publish(3)]) }));
+    it.turn();
+    it.commit();
+    it.node.dead_node.set(Some(member(3)));
+    let replies = (0..6).flat_map(|_| it.commit()).filter(|event| matches!(event, Event::Reply { .. })).count();
+    assert_eq!((replies, it.logged_messages()), (3, 1));
 }
 
 #[test]
