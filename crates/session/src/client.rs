@@ -148,12 +148,16 @@ impl Client {
         while messages < count && bytes < MAX_GOT_BYTES {
             let reply = match self.call(|session| session.get(CHANNEL, &queue, no_ack)).await {
                 // The earlier messages have left the queue, so an error would lose them.
-                Err(_) if no_ack && messages > 0 => return Ok(messages),
+                Err(_) if outcome == Outcome::Ack && messages > 0 => return Ok(messages),
                 reply => reply?,
             };
             let Reply::Got(Some(got)) = reply else { break };
             (messages, bytes) = (messages + 1, bytes + GOT_OVERHEAD + got.delivery.message.len());
             receive(*got);
+            if outcome == Outcome::Ack && !no_ack {
+                // An unacknowledged message would block its message group.
+                self.session.settle(CHANNEL, Tags::UpTo(0), outcome)?;
+            }
             // A non-durable queue replies at once. Its shard's task must run too, to evict the bodies that were read.
             tokio::task::yield_now().await;
         }

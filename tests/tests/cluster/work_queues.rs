@@ -5,13 +5,14 @@ use std::time::Duration;
 use amq_protocol::protocol::{basic, channel};
 use amq_protocol::types::FieldTable;
 use warrenmq_tests::cluster::Cluster;
+use warrenmq_tests::http::WITH_API;
 use warrenmq_tests::methods::{ack, consume, qos, queue_declare, table, text};
 use warrenmq_tests::network::Network;
 use warrenmq_tests::power::skipped;
 use warrenmq_tests::work_queues::{
     assert_eligible, assert_paused_and_updated, by_tenant, create_paused_and_updated, declare, enqueue,
 };
-use warrenmq_tests::{Wire, With, eventually};
+use warrenmq_tests::{Http, Wire, With, eventually};
 
 use crate::stale_decisions::Roles;
 
@@ -39,6 +40,17 @@ fn every_node_manages_a_queue_and_its_state_survives_the_loss_of_its_leader() {
     assert_eligible(&mut other, "jobs", &["c:1"]);
     worker.send(ack(1));
     assert_eligible(&mut other, "jobs", &["a:2"]);
+}
+
+#[test]
+fn an_http_get_removes_several_messages_of_one_group() {
+    let cluster = Cluster::start_with(WITH_API);
+    let node = cluster.node(0);
+    Wire::open(node).call(queue_declare("q").with(|m| (m.durable, m.arguments) = (false, by_tenant())));
+    enqueue(node, "q", "a:1 a:2 a:3");
+    let request = r#"{"count": 3, "ackmode": "ack_requeue_false", "encoding": "auto"}"#;
+    let messages = Http::of(node).ask("POST", "/api/queues/%2F/q/get", request).json();
+    assert_eq!(messages.as_array().map(Vec::len), Some(3));
 }
 
 #[test]
