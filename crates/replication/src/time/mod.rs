@@ -84,7 +84,7 @@ struct TimeState {
 }
 
 impl TimeState {
-    /// Stops counting an interval of the monotonic clock, until a sample shows that it has passed.
+    /// Stops counting an interval of the monotonic clock, until the samples show that it has passed.
     fn skip(&mut self, interval_ms: u64, monotonic_ms: u64) {
         let time = self.agreement.time().map_or(0, |time| time.earliest);
         for (member, sample) in std::mem::take(&mut self.samples) {
@@ -94,16 +94,29 @@ impl TimeState {
         self.resumed_ms = monotonic_ms;
     }
 
-    /// Adds a sample. The part of a skipped interval that the peer's clock has counted has passed, even if that clock is wrong.
+    /// Adds a sample, unless it was requested before the time resumed.
     fn add_sample(&mut self, from: MemberId, sample: Sample) {
-        if sample.sent_ms < self.resumed_ms {
-            return;
+        if sample.sent_ms >= self.resumed_ms {
+            self.samples.insert(from, sample);
         }
-        if let Some((system, time)) = self.before_stop.remove(&from) {
-            let jump_ms = system.saturating_sub(sample.system.latest);
-            self.agreement.advance_to(time.saturating_sub(jump_ms));
+    }
+
+    /// Counts the part of a skipped interval that the clocks of a majority of the voters have counted, even if they show a wrong time.
+    /// One peer is not enough, because nodes on the same host share a clock source.
+    fn count_skipped(&mut self, voters: &[MemberId], me: MemberId) {
+        let time_of = |voter: &MemberId| {
+            if *voter == me {
+                return Some(u64::MAX);
+            }
+            let (system, time) = *self.before_stop.get(voter)?;
+            let jump_ms = system.saturating_sub(self.samples.get(voter)?.system.latest);
+            Some(time.saturating_sub(jump_ms))
+        };
+        let mut times: Vec<u64> = voters.iter().filter_map(time_of).collect();
+        times.sort_unstable_by(|one, other| other.cmp(one));
+        if let Some(&time) = times.get(voters.len() / 2) {
+            self.agreement.advance_to(time);
         }
-        self.samples.insert(from, sample);
     }
 }
 
@@ -204,6 +217,9 @@ impl ClusterTime {
             state.skip(stopped_ms, monotonic_ms);
         }
         state.samples.retain(|_, sample| monotonic_ms <= sample.received_ms + MAX_SAMPLE_AGE_MS);
+        if !state.before_stop.is_empty() {
+            state.count_skipped(&configuration.voters, self.peers.me());
+        }
         let own = system_ms.saturating_sub(monotonic_ms);
         let clock_of = |voter: &MemberId| match *voter == self.peers.me() {
             true => Some(Bounds::exact(own)),
@@ -273,6 +289,14 @@ mod tests {
     const TRUE: u64 = 1_700_000_000_000;
     const AHEAD: u64 = TRUE + 3_600_000;
 
+    fn member(id: u64) -> MemberId {
+        MemberId::from_raw(id).expect("not zero")
+    }
+
+    fn sample(sent_ms: u64, system_ms: u64) -> Sample {
+        Sample::new(ClockReport { sent_ms, system_ms, confirmed_ms: None, is_outlier: false }, sent_ms)
+    }
+
     /// Updates the time from two of three voters whose clocks have the same offset, and returns its lower bound.
     fn update(agreement: &mut TimeAgreement, offset: u64, sent_ms: u64, received_ms: u64) -> u64 {
         let report = ClockReport { sent_ms, system_ms: offset + sent_ms, confirmed_ms: None, is_outlier: false };
@@ -313,10 +337,7 @@ mod tests {
     fn a_wrong_clock_of_a_peer_still_tells_a_pause_from_a_jump() {
         const GAP: u64 = 60_000;
         const SLOW: u64 = TRUE - 3_600_000;
-        let peer = MemberId::from_raw(2).expect("not zero");
-        let sample = |sent_ms, system_ms| {
-            Sample::new(ClockReport { sent_ms, system_ms, confirmed_ms: None, is_outlier: false }, sent_ms)
-        };
+        let voters @ [me, peer, _] = [1, 2, 3].map(member);
         for passed_ms in [0, GAP / 2, GAP] {
             let mut state = TimeState::default();
             update(&mut state.agreement, TRUE, 0, 0);
@@ -325,6 +346,27 @@ mod tests {
             state.add_sample(peer, sample(GAP - 1, SLOW + GAP));
             assert!(state.samples.is_empty(), "it was requested before the time resumed");
             state.add_sample(peer, sample(GAP, SLOW + passed_ms));
+            state.count_skipped(&voters, me);
+            assert_eq!(state.agreement.time().map(|time| GAP + time.earliest), Some(TRUE + passed_ms));
+        }
+    }
+
+    #[test]
+    fn a_jump_that_a_minority_of_the_voters_shares_does_not_count() {
+        const GAP: u64 = AHEAD - TRUE;
+        let voters @ [me, second, third, ..] = [1, 2, 3, 4, 5].map(member);
+        let standby = member(6);
+        for (peers, passed_ms) in [([second, standby], 0), ([second, third], GAP)] {
+            let mut state = TimeState::default();
+            update(&mut state.agreement, TRUE, 0, 0);
+            for peer in peers {
+                state.add_sample(peer, sample(0, TRUE));
+            }
+            state.skip(GAP, GAP);
+            for peer in peers {
+                state.add_sample(peer, sample(GAP, AHEAD));
+            }
+            state.count_skipped(&voters, me);
             assert_eq!(state.agreement.time().map(|time| GAP + time.earliest), Some(TRUE + passed_ms));
         }
     }
