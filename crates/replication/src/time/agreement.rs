@@ -105,6 +105,15 @@ struct Step {
     lowest: u64,
 }
 
+/// A forward step of this node's system clock. Its host may have been suspended, which the monotonic clock does not count.
+#[derive(Clone, Copy, Debug)]
+struct OwnStep {
+    /// The monotonic time at which it was seen.
+    since_ms: u64,
+    /// The cluster time, if the step was a suspend.
+    resumed: u64,
+}
+
 /// One node's cluster time.
 #[derive(Debug, Default)]
 pub(crate) struct TimeAgreement {
@@ -118,6 +127,10 @@ pub(crate) struct TimeAgreement {
     disagrees_since_ms: Option<u64>,
     /// A forward step of the majority that the time has not followed yet.
     step: Option<Step>,
+    /// This node's system clock at the last update.
+    own: u64,
+    /// Set until a majority has answered requests from after that step.
+    own_step: Option<OwnStep>,
     /// The monotonic time of the last backward correction.
     slewed_at_ms: u64,
     status: ClockStatus,
@@ -135,9 +148,9 @@ impl TimeAgreement {
         Some(self.step?.target.saturating_sub(self.time?.earliest))
     }
 
-    /// Whether other nodes may rely on the time. After [`Self::skip`], it can be too early until a majority has answered.
+    /// Whether other nodes may rely on the time. After [`Self::skip`] or a suspend, it can be too early until a majority has answered.
     pub(crate) fn is_confirmed(&self) -> bool {
-        self.is_confirmed && self.time.is_some_and(|time| time.earliest == time.latest)
+        self.is_confirmed && self.own_step.is_none() && self.time.is_some_and(|time| time.earliest == time.latest)
     }
 
     pub(crate) fn status(&self) -> ClockStatus {
@@ -172,6 +185,7 @@ impl TimeAgreement {
     /// Adjusts the time to the current samples.
     pub(crate) fn update(&mut self, monotonic_ms: u64, samples: &Samples) {
         let majority = Bounds::of_quorum(&samples.clocks, samples.quorum());
+        self.note_own_step(monotonic_ms, samples.own);
         if !self.is_confirmed {
             self.confirm(samples, majority);
         }
@@ -193,7 +207,16 @@ impl TimeAgreement {
         } else {
             self.step = None;
         }
+        self.own_step.take_if(|step| majority.is_some() && monotonic_ms >= step.since_ms + samples.age_ms);
         self.status = self.time.map(|time| status_of(time, self.is_confirmed, samples, bounds)).unwrap_or_default();
+    }
+
+    fn note_own_step(&mut self, monotonic_ms: u64, own: u64) {
+        let step_ms = own.saturating_sub(std::mem::replace(&mut self.own, own));
+        if let Some(time) = self.time.filter(|_| self.is_confirmed && step_ms > CLOCK_TOLERANCE_MS) {
+            let before = self.own_step.map_or(time.latest, |step| step.resumed.max(time.latest));
+            self.own_step = Some(OwnStep { since_ms: monotonic_ms, resumed: before.saturating_add(step_ms) });
+        }
     }
 
     /// Adopts the confirmed time of another member, or the time on which a majority of the system clocks agrees.
@@ -218,9 +241,10 @@ impl TimeAgreement {
     fn follow(&mut self, monotonic_ms: u64, offset: u64, samples: &Samples, bounds: Bounds) -> u64 {
         // A step that another member has already taken needs no delay. This node may have been suspended.
         let taken = samples.confirmed.iter().map(|time| time.earliest).max().unwrap_or(0);
-        // A skipped interval that another member has counted has passed, even if the system clocks are behind the cluster time.
+        // A skipped interval or a suspend that another member has counted has passed, even if the system clocks are behind.
         let before_skip = self.time.map_or(0, |time| time.latest);
-        let offset = offset.max(taken.min(bounds.earliest.max(before_skip)));
+        let resumed = self.own_step.map_or(0, |step| step.resumed);
+        let offset = offset.max(taken.min(bounds.earliest.max(before_skip).max(resumed)));
         let target = bounds.earliest;
         let step = self.step.map(|step| Step { target, lowest: step.lowest.min(target), ..step });
         // A delayed sample, or the last one of a failed voter, does not show that the step has lasted.
@@ -401,6 +425,22 @@ mod tests {
             let expected = if clocks[0] == BEHIND { TRUE - 1 } else { TRUE };
             assert_eq!(run(&mut agreement, 64..=64, &resumed), Some(Bounds::exact(expected)), "{clocks:?}");
             assert!(agreement.is_confirmed());
+        }
+    }
+
+    #[test]
+    fn a_suspended_node_returns_to_the_time_of_the_others_although_system_clocks_are_behind() {
+        const GAP: u64 = 60_000;
+        // The step of the node's own clock counts only as far as the time of the other member has advanced.
+        for (own, passed_ms) in [(TRUE, GAP), (BEHIND, GAP), (TRUE, 0)] {
+            let mut agreement = started(&samples(3, &[TRUE, TRUE]));
+            let before = Samples { confirmed: exact(&[TRUE]), ..samples(3, &[own, BEHIND]) };
+            agreement.update(0, &before);
+            agreement.update(1, &Samples { own: own + GAP, clocks: exact(&[own + GAP, BEHIND]), age_ms: 1, ..before });
+            assert!(!agreement.is_confirmed(), "this time would supersede that of the other nodes");
+            let clocks = [own + GAP, BEHIND + passed_ms];
+            agreement.update(2, &Samples { confirmed: exact(&[TRUE + passed_ms]), ..samples(3, &clocks) });
+            assert_eq!((agreement.time(), agreement.is_confirmed()), (Some(Bounds::exact(TRUE + passed_ms)), true));
         }
     }
 
