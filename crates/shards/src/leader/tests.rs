@@ -479,7 +479,8 @@ fn rule_17_a_request_waits_for_a_late_report() {
 
 #[test]
 fn rule_17_the_wait_ends_with_the_report_the_death_of_the_node_or_the_timeout() {
-    let ends: [(fn(&mut Fixture), u64); 3] = [
+    type End = fn(&mut Fixture);
+    let ends: [(End, u64); 3] = [
         (|it| drop(report_late_consumer(it)), 1),
         (|it| it.node.dead_node.set(Some(member(3))), 0),
         (|it| it.now_ms += 10_000, 0),
