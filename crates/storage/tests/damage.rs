@@ -664,7 +664,7 @@ fn accept_damage_does_not_cover_later_corruption() {
     fs.open(&path).unwrap().sync().unwrap();
     assert!(fs.damage(&path, location.offset.into(), 1));
     // A leader would replicate a lost entry as an empty one.
-    assert_eq!(damage(store.log.entries(GROUP, Index(5), 0).err().expect("the entry is corrupt")).file, path);
+    assert_eq!(damage(store.log.entries(GROUP, Index(5), 0).expect_err("the entry is corrupt")).file, path);
 }
 
 #[test]
