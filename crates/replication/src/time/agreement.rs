@@ -105,15 +105,6 @@ struct Step {
     lowest: u64,
 }
 
-/// A forward step of this node's system clock. Its host may have been suspended, which the monotonic clock does not count.
-#[derive(Clone, Copy, Debug)]
-struct OwnStep {
-    /// The monotonic time at which it was seen.
-    since_ms: u64,
-    /// The cluster time, if the step was a suspend.
-    resumed: u64,
-}
-
 /// One node's cluster time.
 #[derive(Debug, Default)]
 pub(crate) struct TimeAgreement {
@@ -129,8 +120,11 @@ pub(crate) struct TimeAgreement {
     step: Option<Step>,
     /// This node's system clock at the last update.
     own: u64,
-    /// Set until a majority has answered requests from after that step.
-    own_step: Option<OwnStep>,
+    /// The monotonic time at which that clock was last seen to step forwards. The host may have been suspended, which the monotonic
+    /// clock does not count.
+    own_step_ms: u64,
+    /// The cluster time, if that step was a suspend. Set until a majority has answered requests from after the step.
+    resumed: Option<u64>,
     /// The monotonic time of the last backward correction.
     slewed_at_ms: u64,
     status: ClockStatus,
@@ -150,7 +144,12 @@ impl TimeAgreement {
 
     /// Whether other nodes may rely on the time. After [`Self::skip`] or a suspend, it can be too early until a majority has answered.
     pub(crate) fn is_confirmed(&self) -> bool {
-        self.is_confirmed && self.own_step.is_none() && self.time.is_some_and(|time| time.earliest == time.latest)
+        self.is_confirmed && self.resumed.is_none() && self.time.is_some_and(|time| time.earliest == time.latest)
+    }
+
+    /// Whether a sample that was requested at this monotonic time may be from before a suspend, and therefore too early by its length.
+    pub(crate) fn may_predate_suspend(&self, sent_ms: u64) -> bool {
+        sent_ms < self.own_step_ms
     }
 
     pub(crate) fn status(&self) -> ClockStatus {
@@ -207,15 +206,17 @@ impl TimeAgreement {
         } else {
             self.step = None;
         }
-        self.own_step.take_if(|step| majority.is_some() && monotonic_ms >= step.since_ms + samples.age_ms);
+        if majority.is_some() && monotonic_ms >= self.own_step_ms + samples.age_ms {
+            self.resumed = None;
+        }
         self.status = self.time.map(|time| status_of(time, self.is_confirmed, samples, bounds)).unwrap_or_default();
     }
 
     fn note_own_step(&mut self, monotonic_ms: u64, own: u64) {
         let step_ms = own.saturating_sub(std::mem::replace(&mut self.own, own));
         if let Some(time) = self.time.filter(|_| self.is_confirmed && step_ms > CLOCK_TOLERANCE_MS) {
-            let before = self.own_step.map_or(time.latest, |step| step.resumed.max(time.latest));
-            self.own_step = Some(OwnStep { since_ms: monotonic_ms, resumed: before.saturating_add(step_ms) });
+            let before = self.resumed.unwrap_or(0).max(time.latest);
+            (self.own_step_ms, self.resumed) = (monotonic_ms, Some(before.saturating_add(step_ms)));
         }
     }
 
@@ -243,7 +244,7 @@ impl TimeAgreement {
         let taken = samples.confirmed.iter().map(|time| time.earliest).max().unwrap_or(0);
         // A skipped interval or a suspend that another member has counted has passed, even if the system clocks are behind.
         let before_skip = self.time.map_or(0, |time| time.latest);
-        let resumed = self.own_step.map_or(0, |step| step.resumed);
+        let resumed = self.resumed.unwrap_or(0);
         let offset = offset.max(taken.min(bounds.earliest.max(before_skip).max(resumed)));
         let target = bounds.earliest;
         let step = self.step.map(|step| Step { target, lowest: step.lowest.min(target), ..step });

@@ -101,6 +101,13 @@ impl TimeState {
         }
     }
 
+    /// The confirmed cluster times of the other members. One from before a suspend would supersede this node's corrected time.
+    fn confirmed_times(&self, configuration: &Configuration) -> Vec<Bounds> {
+        let of_members = self.samples.iter().filter(|(member, _)| configuration.contains(**member));
+        let current = of_members.filter(|(_, sample)| !self.agreement.may_predate_suspend(sample.sent_ms));
+        current.filter_map(|(_, sample)| sample.confirmed).collect()
+    }
+
     /// Counts the part of a skipped interval that the clocks of a majority of the voters have counted, even if they show a wrong time.
     /// One peer is not enough, because nodes on the same host share a clock source.
     fn count_skipped(&mut self, voters: &[MemberId], me: MemberId) {
@@ -225,14 +232,13 @@ impl ClusterTime {
             true => Some(Bounds::exact(own)),
             false => state.samples.get(voter).and_then(|sample| sample.voter_clock(configuration.voters.len())),
         };
-        let of_members = state.samples.iter().filter(|(member, _)| configuration.contains(**member));
         let of_voters = configuration.voters.iter().filter_map(|voter| state.samples.get(voter));
         let samples = Samples {
             own,
             voters: configuration.voters.len(),
             clocks: configuration.voters.iter().filter_map(clock_of).collect(),
             age_ms: of_voters.map(|sample| sample.age_ms(monotonic_ms)).max().unwrap_or(0),
-            confirmed: of_members.filter_map(|(_, sample)| sample.confirmed).collect(),
+            confirmed: state.confirmed_times(&configuration),
             legacy_members,
         };
         let (before, was_stepping) = (state.agreement.status(), state.agreement.pending_step_ms().is_some());
@@ -349,6 +355,29 @@ mod tests {
             state.count_skipped(&voters, me);
             assert_eq!(state.agreement.time().map(|time| GAP + time.earliest), Some(TRUE + passed_ms));
         }
+    }
+
+    #[test]
+    fn a_sample_from_before_a_suspend_does_not_supersede_the_time() {
+        const GAP: u64 = 60_000;
+        let voters @ [_, second, third, ..] = [1, 2, 3, 4, 5].map(member);
+        let configuration = Configuration::of_voters(voters);
+        let report =
+            |sent_ms, offset| Sample { confirmed: Some(Bounds::exact(offset)), ..sample(sent_ms, offset + sent_ms) };
+        let update_to = |state: &mut TimeState, monotonic_ms, offsets: [u64; 5]| {
+            let (clocks, confirmed) = (offsets.map(Bounds::exact).to_vec(), state.confirmed_times(&configuration));
+            let samples =
+                Samples { own: offsets[0], voters: 5, clocks, age_ms: monotonic_ms, confirmed, legacy_members: 0 };
+            state.agreement.update(monotonic_ms, &samples);
+            assert!(!state.agreement.is_superseded(&samples));
+        };
+        let mut state = TimeState::default();
+        state.add_sample(third, report(0, TRUE));
+        update_to(&mut state, 0, [TRUE; 5]);
+        update_to(&mut state, 1, [TRUE + GAP, TRUE, TRUE, TRUE, TRUE]);
+        state.add_sample(second, report(2, TRUE + GAP));
+        update_to(&mut state, 2, [TRUE + GAP, TRUE + GAP, TRUE, TRUE, TRUE]);
+        assert_eq!(state.agreement.time(), Some(Bounds::exact(TRUE + GAP)));
     }
 
     #[test]
