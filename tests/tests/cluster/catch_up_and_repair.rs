@@ -8,7 +8,7 @@ use amq_protocol::protocol::{BasicProperties, confirm};
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::http::Http;
 use warrenmq_tests::methods::{ack, consume, publish, qos, queue_declare, table, text};
-use warrenmq_tests::{Node, Wire, With, eventually};
+use warrenmq_tests::{Node, Setup, Wire, With, eventually};
 
 /// Compaction starts after a few megabytes, and messages are delivered from disk. Only the command scrubs.
 pub(crate) const CONFIG: &str = "message_log.file_size = 1MiB\nmessage_log.budget = 2MiB\nbody_budget.absolute = 0\nscrub.interval = 0\n\
@@ -244,4 +244,22 @@ fn a_single_node_reports_corruption_that_it_cannot_repair() {
     assert!(report.contains(&format!("Not repaired: {}", segment.display())), "{report}");
     assert!(node.ctl_ok(&["problems"]).contains("has corrupt data"));
     assert_eq!(metric(&node, "warrenmq_corruptions_unrepaired"), 1);
+}
+
+#[test]
+fn a_single_node_stops_writing_to_a_deleted_log_file() {
+    let mut node = Node::start_with(CONFIG);
+    declare(&node);
+    let log = node.data_dir().join("log");
+    fs::remove_file(newest_log_file(&node.data_dir())).expect("the file exists");
+    node.ctl_fails(&["scrub"]);
+    eventually("the node starts another log file", || !files(&log, ".log").is_empty());
+    Wire::open(&node).call(queue_declare("later").with(|m| m.durable = true));
+    let mut c = Wire::open(&node);
+    c.call(confirm::Select::default());
+    c.publish_with(publish("", "later"), BasicProperties::default().with_delivery_mode(2), body(0));
+    c.all_confirmed(1..=1);
+    let accepting = Setup { arguments: vec!["--accept-damage".into()], ..node.setup().clone() };
+    node.restart_as(accepting).expect("the damage is accepted");
+    assert_has_all(&node, "later", 1);
 }

@@ -58,6 +58,7 @@ pub(crate) async fn run(shards: Arc<Shards>) {
                 (true, true) => integrity.resolved(&subject),
                 (true, false) => integrity.forget(&subject),
                 (false, true) if is_due => repair(&shards, &subject).await,
+                (false, false) if is_due => stop_writing_to(&shards, &subject),
                 (false, _) => {}
             }
         }
@@ -130,6 +131,15 @@ async fn repair(shards: &Arc<Shards>, subject: &Subject) {
             }
         }
         Subject::Startup | Subject::Other(_) => {}
+    }
+}
+
+/// Keeps new messages out of a log file that cannot be repaired. If that file was deleted, a restart would lose them.
+fn stop_writing_to(shards: &Shards, subject: &Subject) {
+    if let Subject::Messages(file) = *subject
+        && let FileKind::Log(number) = file.kind()
+    {
+        shards.store().log().stop_writing_to(number);
     }
 }
 

@@ -87,6 +87,11 @@ impl Log {
             file.note_damage();
             state.retired = state.retired.max(number);
         }
+        self.stop_writing_to(number);
+    }
+
+    /// Makes the writer start another file if this one is the newest. A full disk can prevent the switch.
+    pub fn stop_writing_to(&self, number: FileNumber) {
         self.shared.inbox.lock().messages.push(Message::Retire(number));
         self.interrupt();
     }
