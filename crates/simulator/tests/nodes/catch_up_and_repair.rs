@@ -207,7 +207,7 @@ fn a_replacement_reports_its_roles_as_assigned_only_when_it_votes() {
 #[test]
 fn missed_log_entries_are_rate_limited_unless_the_majority_depends_on_them() {
     for is_needed in [false, true] {
-        let (mut scenario, queue) = Scenario::with_one_queue(5);
+        let (mut scenario, queue) = Scenario::with_one_queue(3);
         let [leader, other, absent] = scenario.roles(queue);
         let last =
             |scenario: &Scenario, host| Some(scenario.world.process(host)?.node.groups().view(group_of(queue))?.last);

@@ -294,6 +294,8 @@ fn an_auto_delete_queue_goes_though_its_last_consumer_died_with_its_leader() {
     let [leader, ..] = scenario.roles(queue);
     scenario.consumer(leader, queue);
     scenario.world.crash(leader, false);
+    // Another node must take over. A leader that has just started keeps auto-delete queues for their consumers.
+    scenario.world.hosts[leader].start_at = scenario.world.now + 3000;
     scenario.until_gone(queue);
     assert!(scenario.world.processes().all(|process| find(process, unused.number).is_some()), "it had no consumer yet");
 }
