@@ -123,6 +123,7 @@ impl Store {
         claimed: impl FnOnce(),
     ) -> Result<(Self, storage::Writer, Recovered), StorageError> {
         let (lock, identity) = claim(&*fs, dir, options.accept_damage)?;
+        let fs = storage::pin_directory(fs, dir);
         claimed();
         let snapshots = Snapshots::open(Arc::clone(&fs), &dir.join("snapshots"), identity.node)?;
         let accept_damage = options.accept_damage;

@@ -36,6 +36,15 @@ pub struct ProcessCounters {
     pub context_switches: u64,
 }
 
+/// The file or directory that a path names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Inode {
+    /// The device and inode numbers.
+    pub id: (u64, u64),
+    /// The size in bytes.
+    pub bytes: u64,
+}
+
 /// Makes a file's contents and size durable.
 ///
 /// On macOS, `fsync` leaves the data in the drive's cache, so this function uses `F_FULLFSYNC`. The standard library's
@@ -116,6 +125,18 @@ mod tests {
                     let mount = mount_id(file.path());
                     assert!(mount.is_some() && mount == mount_id(file.path().parent().unwrap()));
                     assert_eq!(mount_id(&file.path().join("missing")), None);
+                }
+
+                #[test]
+                fn a_replaced_file_has_another_inode() {
+                    let (old, mut new) =
+                        (tempfile::NamedTempFile::new().unwrap(), tempfile::NamedTempFile::new().unwrap());
+                    new.write_all(b"abc").unwrap();
+                    let (before, moved) = (inode(old.path()).unwrap(), inode(new.path()).unwrap());
+                    std::fs::rename(new.path(), old.path()).unwrap();
+                    assert_eq!(inode(old.path()).unwrap(), crate::Inode { id: moved.id, bytes: 3 });
+                    assert_ne!(before.id, moved.id);
+                    assert_eq!(inode(new.path()).unwrap_err().kind(), std::io::ErrorKind::NotFound);
                 }
 
                 #[test]

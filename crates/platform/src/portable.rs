@@ -10,10 +10,18 @@ use std::time::Duration;
 
 use sysinfo::{ProcessRefreshKind, ProcessesToUpdate, System};
 
-use crate::ProcessCounters;
+use crate::{Inode, ProcessCounters};
 
 /// Bytes that [`send_file`] copies per call. The part that the socket does not accept is read again.
 const COPY_BYTES: usize = 64 * 1024;
+
+/// Looks a path up, and follows symbolic links.
+///
+/// # Errors
+/// The path does not exist, or cannot be read.
+pub fn inode(path: &Path) -> io::Result<Inode> {
+    std::fs::metadata(path).map(|stat| Inode { id: (stat.dev(), stat.ino()), bytes: stat.len() })
+}
 /// `OPEN_MAX` of macOS. `setrlimit` can reject a higher soft limit even if the hard limit is unlimited.
 const OPEN_MAX: u64 = 10_240;
 

@@ -12,6 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+pub use platform::Inode;
 use rustix::fs::{FallocateFlags, FlockOperation};
 
 use crate::error::StorageError;
@@ -36,6 +37,10 @@ pub trait FileSystem: Send + Sync {
     }
     /// Names and sizes of the files in a directory, in any order. Directories are not listed.
     fn list(&self, dir: &Path) -> io::Result<Vec<Listed>>;
+    /// The file or directory that a path names now. A simulated file system returns `Unsupported`.
+    fn inode(&self, _path: &Path) -> io::Result<Inode> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
     /// Creates a directory and its parents; it may exist.
     fn create_dir(&self, dir: &Path) -> io::Result<()>;
     /// Renames a file, replacing the target. Durable only after [`FileSystem::sync_dir`].
@@ -136,6 +141,10 @@ impl FileSystem for DiskFs {
             }
         }
         Ok(files)
+    }
+
+    fn inode(&self, path: &Path) -> io::Result<Inode> {
+        platform::inode(path)
     }
 
     fn create_dir(&self, dir: &Path) -> io::Result<()> {

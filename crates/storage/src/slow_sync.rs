@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use crate::fs::{File, FileSystem, Listed, Lock};
+use crate::fs::{File, FileSystem, Inode, Listed, Lock};
 
 /// Adds a delay to every sync of a file, and can limit the write rate of the write-ahead log.
 pub struct SlowSync<F> {
@@ -53,6 +53,10 @@ impl<F: FileSystem> FileSystem for SlowSync<F> {
 
     fn list(&self, dir: &Path) -> io::Result<Vec<Listed>> {
         self.below.list(dir)
+    }
+
+    fn inode(&self, path: &Path) -> io::Result<Inode> {
+        self.below.inode(path)
     }
 
     fn create_dir(&self, dir: &Path) -> io::Result<()> {

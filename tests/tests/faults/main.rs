@@ -15,6 +15,7 @@ mod malformed_input;
 mod old_data;
 mod power_failure;
 mod refusals;
+mod replaced_files;
 mod restarts;
 mod shortages;
 mod waiting;

@@ -16,7 +16,17 @@ use rustix::time::{
 };
 
 pub use self::memory::{mapped_bytes, resident_bytes, total_memory_bytes};
-use crate::ProcessCounters;
+use crate::{Inode, ProcessCounters};
+
+/// Looks a path up, and follows symbolic links. It requests no timestamp, because the next write would then have to update the inode.
+///
+/// # Errors
+/// The path does not exist, or cannot be read.
+pub fn inode(path: &Path) -> io::Result<Inode> {
+    let stat = statx(CWD, path, AtFlags::empty(), StatxFlags::INO | StatxFlags::SIZE)?;
+    let device = rustix::fs::makedev(stat.stx_dev_major, stat.stx_dev_minor);
+    Ok(Inode { id: (device, stat.stx_ino), bytes: stat.stx_size })
+}
 
 /// Writes past the page cache with `O_DIRECT`. The buffer's address, its length and the offset must be multiples of the
 /// block size. Returns `false` if the file system declines.

@@ -3,6 +3,7 @@
 //! What a turn must never do: report what is not synced; leave half of a submission; write a submission of a group after
 //! one that failed; write anything after a failed write or sync.
 
+mod displaced;
 mod syncing;
 mod waiting;
 
@@ -30,7 +31,7 @@ use super::{
 };
 use crate::{
     error::StorageError,
-    fs::{File, FileSystem},
+    fs::{File, FileSystem, Inode},
     types::{FileNumber, FrameNumber, GroupId, Index, Ticket},
 };
 
@@ -64,6 +65,10 @@ pub struct Writer {
     shared: Arc<Shared>,
     completion: Arc<dyn Completion>,
     file: CurrentFile,
+    /// What the path of the current file named when the writer began to use it.
+    inode: Option<Inode>,
+    /// The current file was deleted, replaced or truncated, so it takes no further submission.
+    is_displaced: bool,
     next_frame: FrameNumber,
     session: u32,
     session_begun: bool,
@@ -127,6 +132,8 @@ impl Writer {
         // A crash may have left a file whose first frame was torn off.
         let frame = if file.end == HEADER_BYTES { first_frame(&shared) } else { FrameBuilder::default() };
         Writer {
+            inode: shared.fs.inode(&file.path).ok(),
+            is_displaced: false,
             shared,
             completion,
             file,
@@ -155,6 +162,9 @@ impl Writer {
             (std::mem::take(&mut inbox.messages), inbox.closed)
         };
         let idle = messages.is_empty();
+        if !idle {
+            self.check_current_file();
+        }
         // The descriptors are opened before the writes, so that they see all errors of these writes.
         let may_overlap = !closed && self.device.wants_overlap() && self.overlapping.prepare(&self.shared, &self.file);
         for message in messages {
@@ -235,7 +245,7 @@ impl Writer {
         // What is left of a reserve file is for critical submissions alone.
         let reserved = self.file.capacity < self.shared.options.file_bytes && !submission.critical;
         let kept = if submission.only_compacts() { 0 } else { SHORTENING_BYTES };
-        if reserved || !self.fits(bytes, kept) {
+        if reserved || self.is_displaced || !self.fits(bytes, kept) {
             self.flush();
             self.switch_file(submission.critical, bytes)?;
         }
@@ -487,6 +497,7 @@ impl Writer {
         };
         let (current, listed) = start_file(&*self.shared.fs, &self.shared.dir, &self.shared.pool, free, header)?;
         self.shared.state.write().files.insert(number, listed);
+        (self.inode, self.is_displaced) = (self.shared.fs.inode(&current.path).ok(), false);
         Ok(std::mem::replace(&mut self.file, current))
     }
 

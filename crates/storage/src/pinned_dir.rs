@@ -1,0 +1,96 @@
+//! Keeps a running node out of a directory that has replaced its data directory.
+//!
+//! The node addresses its files by path. After a late mount, a rename or a changed symbolic link, those paths name the files
+//! of another directory, which compaction would delete or overwrite.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use crate::fs::{File, FileSystem, Inode, Listed, Lock};
+
+/// Wraps a file system so that every operation fails once `dir` names another directory, or none.
+///
+/// The caller must hold a file in `dir` open, so that the system cannot reuse the directory's inode number.
+pub fn pin_directory(fs: Arc<dyn FileSystem>, dir: &Path) -> Arc<dyn FileSystem> {
+    match fs.inode(dir) {
+        Ok(inode) => Arc::new(PinnedDir { below: fs, dir: dir.to_owned(), inode }),
+        Err(_) => fs,
+    }
+}
+
+struct PinnedDir {
+    below: Arc<dyn FileSystem>,
+    dir: PathBuf,
+    inode: Inode,
+}
+
+impl PinnedDir {
+    fn checked(&self) -> io::Result<&dyn FileSystem> {
+        let is_replaced = match self.below.inode(&self.dir) {
+            Ok(inode) => inode.id != self.inode.id,
+            // The operation itself reports any other error.
+            Err(error) => error.kind() == io::ErrorKind::NotFound,
+        };
+        if is_replaced {
+            // The kind is not `NotFound`, which callers treat as a missing file.
+            return Err(io::Error::other(format!(
+                "the data directory {} was moved, deleted or replaced while the node was running; restart the node",
+                self.dir.display()
+            )));
+        }
+        Ok(&*self.below)
+    }
+}
+
+impl FileSystem for PinnedDir {
+    fn create(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+        self.checked()?.create(path)
+    }
+
+    fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+        self.checked()?.open(path)
+    }
+
+    fn open_direct(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+        self.checked()?.open_direct(path)
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Vec<Listed>> {
+        self.checked()?.list(dir)
+    }
+
+    fn inode(&self, path: &Path) -> io::Result<Inode> {
+        self.below.inode(path)
+    }
+
+    fn create_dir(&self, dir: &Path) -> io::Result<()> {
+        self.checked()?.create_dir(dir)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.checked()?.rename(from, to)
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        self.checked()?.remove(path)
+    }
+
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        self.checked()?.sync_dir(dir)
+    }
+
+    fn free_bytes(&self, dir: &Path) -> io::Result<u64> {
+        self.checked()?.free_bytes(dir)
+    }
+
+    fn lock(&self, path: &Path) -> io::Result<Box<dyn Lock>> {
+        self.checked()?.lock(path)
+    }
+
+    fn random(&self) -> io::Result<[u8; 16]> {
+        self.below.random()
+    }
+}

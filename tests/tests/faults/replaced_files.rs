@@ -1,0 +1,76 @@
+//! An operator deletes, truncates or replaces the files of a running node.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use amq_protocol::protocol::{AMQPClass, BasicProperties, basic, confirm};
+use warrenmq_tests::methods::queue_declare;
+use warrenmq_tests::wire::Payload;
+use warrenmq_tests::{Node, Setup, Wire, With, eventually};
+
+/// Scrubbing is off, so only the log writer can notice a change.
+const CONFIG: &str = "message_log.file_size = 1MiB\nscrub.interval = 0\n";
+
+fn publisher(node: &Node, queue: &str) -> Wire {
+    let mut c = Wire::open(node);
+    c.call(queue_declare(queue).with(|m| m.durable = true));
+    c.call(confirm::Select::default());
+    c
+}
+
+fn is_confirmed(c: &mut Wire, queue: &str, body: &str) -> bool {
+    c.try_publish(queue, BasicProperties::default().with_delivery_mode(2), body)
+        && matches!(c.frame_or_end(), Some((_, Payload::Method(AMQPClass::Basic(basic::AMQPMethod::Ack(_))))))
+}
+
+fn log_contents(data_dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let paths = fs::read_dir(data_dir.join("log")).unwrap().map(|entry| entry.unwrap().path());
+    let is_log = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "log");
+    paths.filter(is_log).map(|path| (path.clone(), fs::read(path).unwrap())).collect()
+}
+
+fn the_next_confirm_survives(destroy: impl FnOnce(&Path)) {
+    let mut node = Node::start_with(CONFIG);
+    assert!(is_confirmed(&mut publisher(&node, "earlier"), "earlier", "destroyed"));
+    destroy(log_contents(&node.data_dir()).keys().next_back().unwrap());
+    assert!(is_confirmed(&mut publisher(&node, "later"), "later", "kept"));
+    eventually("the node reports the file", || {
+        String::from_utf8_lossy(&node.ctl(&["problems"]).stdout).contains("has corrupt data")
+    });
+    node.kill();
+    let accepting = Setup { arguments: vec!["--accept-damage".into()], ..node.setup().clone() };
+    node.restart_as(accepting).expect("the damage is accepted");
+    assert_eq!(Wire::open(&node).take_text("later").as_deref(), Some("kept"));
+}
+
+#[test]
+fn nothing_is_confirmed_into_a_deleted_log_file() {
+    the_next_confirm_survives(|path| fs::remove_file(path).unwrap());
+}
+
+#[test]
+fn nothing_is_confirmed_into_a_truncated_log_file() {
+    the_next_confirm_survives(|path| fs::write(path, "").unwrap());
+}
+
+#[test]
+fn a_node_exits_without_changing_a_directory_that_replaces_its_own() {
+    let mut owner = Node::start_with(CONFIG);
+    assert!(is_confirmed(&mut publisher(&owner, "q"), "q", "on the volume"));
+    owner.terminate();
+    assert!(owner.wait().success());
+
+    let mut node = Node::start_with(CONFIG);
+    let mut c = publisher(&node, "q");
+    fs::rename(node.data_dir(), node.directory().join("hidden")).unwrap();
+    fs::rename(owner.data_dir(), node.data_dir()).unwrap();
+    let before = log_contents(&node.data_dir());
+    assert!(!is_confirmed(&mut c, "q", "into the hidden directory"));
+    assert!(!node.wait().success());
+    assert!(node.log().contains("was moved, deleted or replaced"), "{}", node.log());
+    assert!(log_contents(&node.data_dir()) == before, "the node changed the log on the volume");
+
+    node.restart();
+    assert_eq!(Wire::open(&node).take_text("q").as_deref(), Some("on the volume"));
+}
