@@ -299,6 +299,16 @@ impl File for DiskFile {
     }
 }
 
+/// Whether another program has deleted, replaced or truncated a file that had this inode and at least this size.
+///
+/// Writes and syncs on an open descriptor still succeed then, but a restart would not find their data.
+pub fn is_displaced(fs: &dyn FileSystem, path: &Path, known: Option<Inode>, min_bytes: u64) -> bool {
+    match fs.inode(path) {
+        Ok(found) => known.is_some_and(|known| known.id != found.id) || found.bytes < min_bytes,
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
+    }
+}
+
 /// If more quarantined copies of one file cannot be opened, the whole directory is probably unreadable.
 const MAX_UNOPENED_COPIES: u32 = 100;
 

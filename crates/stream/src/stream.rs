@@ -8,6 +8,7 @@ use std::task::Waker;
 
 use parking_lot::Mutex;
 use storage::File;
+use storage::fs::{Inode, is_displaced};
 
 use crate::chunk::{ChunkBuilder, Header};
 use crate::files::{Files, Name};
@@ -131,7 +132,15 @@ pub(crate) struct Active {
     name: Name,
     segment: Arc<dyn File>,
     index: Arc<dyn File>,
+    /// What the path of the segment named when it was opened.
+    inode: Option<Inode>,
     is_unsynced: bool,
+}
+
+impl Active {
+    fn new(files: &Files, name: Name, segment: Arc<dyn File>, index: Arc<dyn File>) -> Self {
+        Self { name, segment, index, inode: files.fs.inode(&files.segment(name)).ok(), is_unsynced: false }
+    }
 }
 
 /// What readers look at.
@@ -365,6 +374,7 @@ impl Stream {
         let going_on = last.filter(|(name, bytes)| {
             *bytes < settings.segment_bytes && (!began_here || name.first_offset == next_offset)
         });
+        let going_on = going_on.filter(|&(name, bytes)| !self.seal_if_displaced(writer, name, bytes));
         let (name, position) = match going_on {
             Some((name, position)) => {
                 writer.open(&self.files, name)?;
@@ -394,6 +404,25 @@ impl Stream {
         };
         waiting.into_iter().for_each(Waker::wake);
         Ok(())
+    }
+
+    /// Seals the last segment if another program has deleted, replaced or truncated its file, and returns whether it did. Chunks that
+    /// were appended to that file would be lost with the next snapshot.
+    fn seal_if_displaced(&self, writer: &mut Writer, name: Name, bytes: u64) -> bool {
+        let (path, inode) = (self.files.segment(name), writer.active.as_ref().and_then(|active| active.inode));
+        // The successor of a segment without chunks would have the same name.
+        if bytes == FIRST_CHUNK || !is_displaced(&*self.files.fs, &path, inode, bytes) {
+            return false;
+        }
+        tracing::error!(stream = self.id, path = %path.display(), "stream segment was deleted, replaced or truncated; starting a new one");
+        writer.active = None;
+        let last_chunk = {
+            let mut view = self.view.lock();
+            view.segments.back_mut().into_iter().for_each(|last| last.is_sealed = true);
+            view.last_chunk
+        };
+        self.repairs.report(self.id, last_chunk.unwrap_or(name.first_offset));
+        true
     }
 
     /// Syncs the written files, and requests a sync of their directory, which the caller must run.
@@ -432,7 +461,7 @@ impl Writer {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => files.create(&files.index(name))?,
                 opened => opened?,
             };
-            self.active = Some(Active { name, segment, index, is_unsynced: false });
+            self.active = Some(Active::new(files, name, segment, index));
         }
         Ok(())
     }
@@ -442,7 +471,7 @@ impl Writer {
         let segment = files.create(&files.segment(name))?;
         segment.write_at(&[IoSlice::new(&MAGIC)], 0)?;
         let index = files.create(&files.index(name))?;
-        self.active = Some(Active { name, segment, index, is_unsynced: false });
+        self.active = Some(Active::new(files, name, segment, index));
         (self.places, self.indexed_at) = (0, 0);
         Ok(())
     }

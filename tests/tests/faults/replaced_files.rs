@@ -5,7 +5,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use amq_protocol::protocol::{AMQPClass, BasicProperties, basic, confirm};
-use warrenmq_tests::methods::queue_declare;
+use amq_protocol::types::AMQPValue;
+use warrenmq_tests::methods::{consume, qos, queue_declare, table, text};
 use warrenmq_tests::wire::Payload;
 use warrenmq_tests::{Node, Setup, Wire, With, eventually};
 
@@ -73,4 +74,55 @@ fn a_node_exits_without_changing_a_directory_that_replaces_its_own() {
 
     node.restart();
     assert_eq!(Wire::open(&node).take_text("q").as_deref(), Some("on the volume"));
+}
+
+/// The files in a subdirectory of the data directory whose names match.
+fn files(node: &Node, subdirectory: &str, matches: fn(&str) -> bool) -> Vec<PathBuf> {
+    let paths = fs::read_dir(node.data_dir().join(subdirectory)).unwrap().map(|entry| entry.unwrap().path());
+    paths.filter(|path| matches(&path.file_name().unwrap().to_string_lossy())).collect()
+}
+
+fn delete(path: &Path) {
+    fs::remove_file(path).unwrap();
+}
+
+/// Does what `rsync` does to a file.
+fn replace_with_copy(path: &Path) {
+    let copy = path.with_file_name("copy");
+    fs::copy(path, &copy).and_then(|_| fs::rename(&copy, path)).unwrap();
+}
+
+#[test]
+fn the_log_does_not_continue_in_a_deleted_or_replaced_spare_file() {
+    for destroy in [delete, replace_with_copy] {
+        let mut node = Node::start_with(CONFIG);
+        let (mut c, body) = (publisher(&node, "q"), "x".repeat(60_000));
+        let spares = || files(&node, "log", |name| name.starts_with("free-") && !name.ends_with(".new"));
+        (0..10).for_each(|_| assert!(is_confirmed(&mut c, "q", &body)));
+        eventually("the next file is prepared", || !spares().is_empty());
+        spares().iter().for_each(|path| destroy(path));
+        (0..10).for_each(|_| assert!(is_confirmed(&mut c, "q", &body)));
+        node.kill();
+        node.restart();
+        assert_eq!(Wire::open(&node).ready("q"), 20);
+    }
+}
+
+#[test]
+fn a_stream_continues_in_a_new_segment_if_its_file_is_deleted_replaced_or_truncated() {
+    for destroy in [delete, replace_with_copy, |path: &Path| fs::write(path, "").unwrap()] {
+        let node = Node::start_with(CONFIG);
+        let mut c = publisher(&node, "q");
+        c.call(
+            queue_declare("s").with(|m| (m.durable, m.arguments) = (true, table([("x-queue-type", text("stream"))]))),
+        );
+        assert!(is_confirmed(&mut c, "s", "destroyed"));
+        c.has_ready("s", 1);
+        files(&node, "streams", |name| name.ends_with(".segment")).iter().for_each(|path| destroy(path));
+        assert!(is_confirmed(&mut c, "s", "kept"));
+        c.call(qos(1));
+        c.call(consume("s", "t").with(|m| m.arguments = table([("x-stream-offset", AMQPValue::LongLongInt(1))])));
+        assert_eq!(c.delivery().text(), "kept");
+        assert_eq!(files(&node, "streams", |name| name.ends_with("01.segment")).len(), 1);
+    }
 }

@@ -222,7 +222,7 @@ impl Log {
             match reused {
                 Some((path, open)) => {
                     shared.fs.rename(&file.path, &path).map_err(StorageError::io("rename", &file.path))?;
-                    free.push(FreeFile { path, file: open, capacity, dirty_end: capacity });
+                    free.push(FreeFile::new(&*shared.fs, path, open, capacity, capacity));
                 }
                 None => {
                     crate::remove_obsolete(&*shared.fs, &file.path).map_err(StorageError::io("remove", &file.path))?

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 
 use crate::{
     error::{StorageError, is_full},
-    fs::{File, FileSystem},
+    fs::{File, FileSystem, Inode, is_displaced},
     log::LogOptions,
 };
 
@@ -29,6 +29,14 @@ pub(crate) struct FreeFile {
     pub(crate) capacity: u32,
     /// Beyond this offset there are only zeros.
     pub(crate) dirty_end: u32,
+    /// What `path` named when the file entered the pool.
+    inode: Option<Inode>,
+}
+
+impl FreeFile {
+    pub(crate) fn new(fs: &dyn FileSystem, path: PathBuf, file: Arc<dyn File>, capacity: u32, dirty_end: u32) -> Self {
+        Self { inode: fs.inode(&path).ok(), path, file, capacity, dirty_end }
+    }
 }
 
 /// The files in waiting.
@@ -128,7 +136,7 @@ impl Pool {
             };
             waiting.next_name = waiting.next_name.max(number);
             match (listed.bytes == u64::from(capacity)).then(|| fs.open(&path)) {
-                Some(Ok(file)) => waiting.of(kind).push(FreeFile { path, file, capacity, dirty_end: capacity }),
+                Some(Ok(file)) => waiting.of(kind).push(FreeFile::new(&*fs, path, file, capacity, capacity)),
                 Some(Err(error)) if !crate::is_read_error(&error) => {
                     return Err(StorageError::io("open", &path)(error));
                 }
@@ -179,12 +187,12 @@ impl Pool {
     /// A file for the log to go on in, made now if none is at hand; `in_haste`: all that was submitted waits for it.
     /// `log_files` is the number of files that the log has.
     pub(crate) fn take(&self, in_haste: bool, log_files: usize) -> Result<FreeFile, StorageError> {
-        if let Some(free) = self.pop(Kind::Free) {
+        if let Some(free) = self.first_intact(|| self.pop(Kind::Free)) {
             return Ok(free);
         }
         self.is_awaited.store(in_haste, Ordering::Relaxed);
         let _making = self.making.lock();
-        let taken = match self.pop(Kind::Free) {
+        let taken = match self.first_intact(|| self.pop(Kind::Free)) {
             Some(free) => Ok(free),
             None => self.make(Kind::Free, log_files),
         };
@@ -210,9 +218,24 @@ impl Pool {
 
     /// A file of the reserve. One is not to be had: its space is for what makes the log shorter.
     pub(crate) fn take_reserve(&self) -> Option<FreeFile> {
-        let mut waiting = self.waiting.lock();
-        let kept = usize::from(!waiting.given_up && !waiting.is_space_released);
-        if waiting.reserve.len() > kept { waiting.reserve.pop() } else { None }
+        self.first_intact(|| {
+            let mut waiting = self.waiting.lock();
+            let kept = usize::from(!waiting.given_up && !waiting.is_space_released);
+            if waiting.reserve.len() > kept { waiting.reserve.pop() } else { None }
+        })
+    }
+
+    /// Takes files until one has not been deleted, replaced or truncated by another program. Discards the others.
+    fn first_intact(&self, mut pop: impl FnMut() -> Option<FreeFile>) -> Option<FreeFile> {
+        loop {
+            let free = pop()?;
+            if !is_displaced(&*self.fs, &free.path, free.inode, free.capacity.into()) {
+                return Some(free);
+            }
+            tracing::warn!(file = %free.path.display(), "a spare write-ahead log file was deleted, replaced or truncated; using another one");
+            // Best effort: the next start reuses or deletes a remaining file.
+            let _ = self.remove(free);
+        }
     }
 
     /// Removes a file of the reserve, so that others can use its space. Returns false if that was done, and the reserve is not complete again.
@@ -223,7 +246,7 @@ impl Pool {
         };
         let Some(given_up) = given_up else { return Ok(false) };
         self.waiting.lock().given_up = true;
-        self.fs.remove(&given_up.path).map_err(StorageError::io("remove", &given_up.path))?;
+        self.remove(given_up)?;
         Ok(true)
     }
 
@@ -244,7 +267,7 @@ impl Pool {
                 waiting.is_space_released = true;
                 waiting.found_none(&StorageError::Full { dir: self.dir.clone() });
             }
-            self.fs.remove(&path)?;
+            self.remove_path(&path)?;
             self.fs.sync_dir(&self.dir)?;
             tracing::warn!(file = %path.display(), "disk is full; deleted a spare write-ahead log file to make room");
         }
@@ -306,7 +329,7 @@ impl Pool {
                 Err(error) if error.is_full() => {
                     let for_reserve = if kind == Kind::Reserve { self.pop(Kind::Free) } else { None };
                     let Some(free) = for_reserve else { return Ok(()) };
-                    self.fs.remove(&free.path).map_err(StorageError::io("remove", &free.path))?;
+                    self.remove(free)?;
                 }
                 Err(error) => return Err(error),
             }
@@ -353,7 +376,15 @@ impl Pool {
     }
 
     fn remove(&self, free: FreeFile) -> Result<(), StorageError> {
-        self.fs.remove(&free.path).map_err(StorageError::io("remove", &free.path))
+        self.remove_path(&free.path).map_err(StorageError::io("remove", &free.path))
+    }
+
+    /// Deletes a spare file, unless another program has deleted it already.
+    fn remove_path(&self, path: &Path) -> io::Result<()> {
+        match self.fs.remove(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        }
     }
 
     /// Counts files that are being created, recycled, deleted or added to the log.
@@ -432,7 +463,7 @@ impl Pool {
             let _ = self.fs.remove(&unfinished);
             return Err(error);
         }
-        Ok(FreeFile { path, file, capacity, dirty_end: 0 })
+        Ok(FreeFile::new(&*self.fs, path, file, capacity, 0))
     }
 }
 
