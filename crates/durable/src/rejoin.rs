@@ -40,6 +40,7 @@ impl Rejoin {
     /// # Errors
     /// The data directory cannot be written, or the file system cannot look up a file that has to move.
     pub fn begin(dir: &Path) -> Result<Self, StorageError> {
+        storage::check_data_dir(dir).map_err(StorageError::io("repair", dir))?;
         // After the commit, such a file would leave the switch half done.
         for name in names(dir).map_err(StorageError::io("list", dir))?.into_iter().filter(|it| is_raft_state(it)) {
             let path = dir.join(name);
@@ -177,6 +178,7 @@ impl PendingRepair {
     /// # Errors
     /// A file cannot be deleted.
     pub fn prune_log(&self, dir: &Path) -> io::Result<()> {
+        storage::check_data_dir(dir)?;
         let log = quarantine_path(dir, self.quarantine).join("log");
         let files = if log.exists() { names(&log)? } else { Vec::new() };
         let newest = files.iter().filter(|name| name.ends_with(".log")).max();

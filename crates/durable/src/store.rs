@@ -123,14 +123,17 @@ impl Store {
         claimed: impl FnOnce(),
     ) -> Result<(Self, storage::Writer, Recovered), StorageError> {
         let (lock, identity) = claim(&*fs, dir, options.accept_damage)?;
-        let fs = storage::pin_directory(fs, dir);
+        let (fs, log_dir) = (storage::pin_directory(fs, dir), dir.join("log"));
         claimed();
+        // An operator can also replace the contents of the data directory.
+        fs.create_dir(&log_dir).map_err(io("create", &log_dir))?;
+        let fs = storage::pin_directory(fs, &log_dir);
         let snapshots = Snapshots::open(Arc::clone(&fs), &dir.join("snapshots"), identity.node)?;
         let accept_damage = options.accept_damage;
         let streams = Streams::open(Arc::clone(&fs), &dir.join(STREAMS))?;
         let listener = Arc::new(Listener::default());
         let completion = Arc::clone(&listener) as Arc<dyn Completion>;
-        let (log, writer, recovered) = Log::open(Arc::clone(&fs), &dir.join("log"), identity, options, completion)?;
+        let (log, writer, recovered) = Log::open(Arc::clone(&fs), &log_dir, identity, options, completion)?;
         let members = cluster::stored_members(&log, METADATA).ok().flatten();
         // A node that rejoins has segments before it knows the members.
         let repair = PendingRepair::load(&*fs, dir);
@@ -274,6 +277,7 @@ impl Store {
 
 /// Takes a data directory, and finds out whose it is. A new one gets an identity.
 fn claim(fs: &dyn FileSystem, dir: &Path, accept_damage: bool) -> Result<(Box<dyn Lock>, Identity), StorageError> {
+    storage::check_data_dir(dir).map_err(io("open", dir))?;
     fs.create_dir(dir).map_err(refusal("create", dir))?;
     let lock = fs.lock(&dir.join("lock")).map_err(refusal("lock", dir))?;
     if has_marker(dir, ERASING)? {
@@ -344,7 +348,7 @@ const FILES: [&str; 14] = [
 /// Exists until the cluster of a new node has reached a majority of its expected size.
 const AWAITING_NODES: &str = "awaiting-nodes";
 /// Exists if the node began on an empty directory. Its contents are ignored.
-pub const FOUNDED_ON_EMPTY_DISK: &str = "founded-on-empty-disk";
+const FOUNDED_ON_EMPTY_DISK: &str = "founded-on-empty-disk";
 /// The backup of a provisional cluster. In a retired directory, it waits to be merged into the node's present cluster.
 pub const HANDOVER: &str = "handover.wmqbackup";
 /// The same after a merge that left some of its contents out.
@@ -434,6 +438,14 @@ pub fn is_founded_on_empty_disk(dir: &Path) -> bool {
     dir.join(FOUNDED_ON_EMPTY_DISK).exists()
 }
 
+/// Sets [`is_founded_on_empty_disk`].
+///
+/// # Errors
+/// A file system error.
+pub fn mark_founded_on_empty_disk(dir: &Path, is_so: bool) -> std::io::Result<()> {
+    mark(dir, FOUNDED_ON_EMPTY_DISK, is_so)
+}
+
 /// Sets [`is_awaiting_nodes`].
 ///
 /// # Errors
@@ -459,6 +471,7 @@ pub(crate) fn has_marker(dir: &Path, name: &str) -> Result<bool, StorageError> {
 }
 
 fn mark(dir: &Path, name: &str, is_so: bool) -> std::io::Result<()> {
+    storage::check_data_dir(dir)?;
     let mark = dir.join(name);
     if is_so {
         std::fs::File::create(mark)?.sync_all()?
@@ -473,8 +486,7 @@ fn mark(dir: &Path, name: &str, is_so: bool) -> std::io::Result<()> {
 /// # Errors
 /// The system's. The rest goes with the next attempt, or the next start.
 pub fn erase(dir: &Path) -> std::io::Result<()> {
-    std::fs::File::create(dir.join(ERASING))?.sync_all()?;
-    std::fs::File::open(dir)?.sync_all()?;
+    mark(dir, ERASING, true)?;
     finish_erasing(dir)
 }
 
@@ -502,6 +514,7 @@ fn finish_erasing(dir: &Path) -> std::io::Result<()> {
 /// # Errors
 /// A file system error. The next attempt or the next start completes the move.
 pub fn retire(dir: &Path) -> std::io::Result<PathBuf> {
+    storage::check_data_dir(dir)?;
     let sync = |dir: &Path| std::fs::File::open(dir)?.sync_all();
     let staging = dir.join(RETIRING);
     std::fs::create_dir_all(&staging)?;

@@ -170,6 +170,7 @@ fn start(args: &ServerArgs) -> anyhow::Result<()> {
     let reloader = Reloader::new(args.clone(), loaded.clone());
     let Loaded { mut config, files, warnings, .. } = loaded;
     start_errors::prepare(&config.data_dir, config.log.file.as_ref().map(|(file, _)| file.as_path()))?;
+    broker::pin_data_dir(&config.data_dir);
     let ignored_cookie = erlang_cookie::is_cluster_member(&config)
         .then(|| erlang_cookie::keep_member_secret(&mut environment, &config.data_dir));
     let ignored_list = node_settings::ignore_list_of_one(&mut config, &environment);

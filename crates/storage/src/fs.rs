@@ -51,7 +51,7 @@ pub trait FileSystem: Send + Sync {
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
     /// Bytes that an unprivileged process may still allocate.
     fn free_bytes(&self, dir: &Path) -> io::Result<u64>;
-    /// Locks a file (creating it) until the guard is dropped or the process ends; `WouldBlock` if another has it.
+    /// Locks a file (creating it) and its directory until the guard is dropped or the process ends; `WouldBlock` if another has it.
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Lock>>;
     /// Sixteen random bytes: node ids and salts.
     fn random(&self) -> io::Result<[u8; 16]>;
@@ -104,7 +104,11 @@ pub struct DiskFs;
 
 struct DiskFile(fs::File);
 
-struct DiskLock(#[expect(dead_code, reason = "held: closing it unlocks")] fs::File);
+/// The lock file and its directory. Closing them unlocks them, in this order.
+struct DiskLock {
+    _file: fs::File,
+    _directory: Option<fs::File>,
+}
 
 impl Lock for DiskLock {}
 
@@ -175,9 +179,17 @@ impl FileSystem for DiskFs {
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Lock>> {
+        // The directory stays locked if an operator deletes the file. Not every file system can lock a directory.
+        let directory = path.parent().and_then(|dir| fs::File::open(dir).ok());
+        if let Some(directory) = &directory
+            && rustix::fs::flock(directory, FlockOperation::NonBlockingLockExclusive)
+                == Err(rustix::io::Errno::WOULDBLOCK)
+        {
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
         let file = fs::OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
         rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)?;
-        Ok(Box::new(DiskLock(file)))
+        Ok(Box::new(DiskLock { _file: file, _directory: directory }))
     }
 
     fn random(&self) -> io::Result<[u8; 16]> {
@@ -401,6 +413,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("lock");
         let held = DiskFs.lock(&path).unwrap();
+        assert_eq!(DiskFs.lock(&path).err().unwrap().kind(), io::ErrorKind::WouldBlock);
+        fs::remove_file(&path).unwrap();
         assert_eq!(DiskFs.lock(&path).err().unwrap().kind(), io::ErrorKind::WouldBlock);
         drop(held);
         DiskFs.lock(&path).unwrap();

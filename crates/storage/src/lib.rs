@@ -61,7 +61,7 @@ pub use log::{
     Admission, Completion, Entry, GroupStatus, Log, LogActivity, LogOptions, LogThreads, LogUsage, Operation, Placed,
     Recovered, StoredEntry, Submission, Tenant, TornTail, Turn, Verify, Writer, Written,
 };
-pub use pinned_dir::pin_directory;
+pub use pinned_dir::{check_data_dir, pin_data_dir, pin_directory};
 pub use segment::{
     Alive, HEAD_BYTES, IndexRun, Message, NewMessage, RUN_BYTES, Run, SegmentOptions, Segments, SegmentsRecovered,
     Survivor, Survivors,

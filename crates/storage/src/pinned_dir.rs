@@ -6,10 +6,30 @@
 use std::{
     io,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, OnceLock},
 };
 
-use crate::fs::{File, FileSystem, Inode, Listed, Lock};
+use crate::fs::{DiskFs, File, FileSystem, Inode, Listed, Lock};
+
+/// The data directory of a server process. The open descriptor keeps the system from reusing its inode number.
+static DATA_DIR: OnceLock<(PinnedDir, std::fs::File)> = OnceLock::new();
+
+/// Records which directory `dir` names, for the rest of the process's life. See [`check_data_dir`].
+pub fn pin_data_dir(dir: &Path) {
+    // Opening the store reports an unusable directory.
+    if let (Ok(open), Ok(inode)) = (std::fs::File::open(dir), DiskFs.inode(dir)) {
+        let _ = DATA_DIR.set((PinnedDir { below: Arc::new(DiskFs), dir: dir.to_owned(), inode }, open));
+    }
+}
+
+/// Guards a change of a data directory that has no open store. The process may have decided on that change long before, for example
+/// because the directory was empty when peer discovery began.
+///
+/// # Errors
+/// `dir` names another directory than it did in [`pin_data_dir`], or none.
+pub fn check_data_dir(dir: &Path) -> io::Result<()> {
+    DATA_DIR.get().filter(|(pinned, _)| pinned.dir == dir).map_or(Ok(()), |(pinned, _)| pinned.checked().map(drop))
+}
 
 /// Wraps a file system so that every operation fails once `dir` names another directory, or none.
 ///
@@ -37,7 +57,7 @@ impl PinnedDir {
         if is_replaced {
             // The kind is not `NotFound`, which callers treat as a missing file.
             return Err(io::Error::other(format!(
-                "the data directory {} was moved, deleted or replaced while the node was running; restart the node",
+                "the directory {} was moved, deleted or replaced while the node was running; restart the node",
                 self.dir.display()
             )));
         }

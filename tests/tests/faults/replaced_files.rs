@@ -55,17 +55,56 @@ fn nothing_is_confirmed_into_a_truncated_log_file() {
     the_next_confirm_survives(|path| fs::write(path, "").unwrap());
 }
 
-#[test]
-fn a_node_exits_without_changing_a_directory_that_replaces_its_own() {
+/// A stopped node with one message in the queue `q`.
+fn owner_of_volume() -> Node {
     let mut owner = Node::start_with(CONFIG);
     assert!(is_confirmed(&mut publisher(&owner, "q"), "q", "on the volume"));
     owner.terminate();
     assert!(owner.wait().success());
+    owner
+}
 
-    let mut node = Node::start_with(CONFIG);
+fn replace_directory(volume: &Path, data_dir: &Path) {
+    fs::rename(data_dir, data_dir.with_file_name("hidden")).unwrap();
+    fs::rename(volume, data_dir).unwrap();
+}
+
+#[test]
+fn a_node_exits_without_changing_a_directory_that_replaces_its_own() {
+    the_node_exits_without_changing_the_new_data(replace_directory);
+}
+
+#[test]
+fn a_node_exits_without_changing_files_that_replace_the_contents_of_its_directory() {
+    the_node_exits_without_changing_the_new_data(|volume, data_dir| {
+        let hidden = data_dir.with_file_name("hidden");
+        fs::create_dir(&hidden).unwrap();
+        for (from, to) in [(data_dir, &*hidden), (volume, data_dir)] {
+            for entry in fs::read_dir(from).unwrap().map(Result::unwrap).collect::<Vec<_>>() {
+                fs::rename(entry.path(), to.join(entry.file_name())).unwrap();
+            }
+        }
+    });
+}
+
+#[test]
+fn a_stopped_broker_does_not_reset_a_directory_that_replaces_its_own() {
+    let (owner, node) = (owner_of_volume(), Node::start_with(CONFIG));
+    node.ctl_ok(&["stop_app"]);
+    fs::rename(node.data_dir().join("ctl.sock"), owner.data_dir().join("ctl.sock")).unwrap();
+    replace_directory(&owner.data_dir(), &node.data_dir());
+    let before = log_contents(&node.data_dir());
+    for command in ["reset", "force_reset", "start_app"] {
+        let (_, text) = node.ctl_fails(&[command]);
+        assert!(text.contains("was moved, deleted or replaced"), "{command}: {text}");
+        assert!(log_contents(&node.data_dir()) == before, "{command} changed the log on the volume");
+    }
+}
+
+fn the_node_exits_without_changing_the_new_data(replace: fn(&Path, &Path)) {
+    let (owner, mut node) = (owner_of_volume(), Node::start_with(CONFIG));
     let mut c = publisher(&node, "q");
-    fs::rename(node.data_dir(), node.directory().join("hidden")).unwrap();
-    fs::rename(owner.data_dir(), node.data_dir()).unwrap();
+    replace(&owner.data_dir(), &node.data_dir());
     let before = log_contents(&node.data_dir());
     assert!(!is_confirmed(&mut c, "q", "into the hidden directory"));
     assert!(!node.wait().success());

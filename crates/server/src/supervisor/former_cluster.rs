@@ -5,11 +5,11 @@
 //! cluster and leaves a marker file. A cluster that names it later was unreachable at that time. The node then joins that cluster, and
 //! [hands over](crate::handover) its data.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use broker::{Broker, Caller, ClusterSettings, FOUNDED_ON_EMPTY_DISK, FormerCluster};
+use broker::{Broker, Caller, ClusterSettings, FormerCluster};
 
 use super::{End, State, Stored, Supervisor, spawn_with_runtime};
 use crate::phase::Phase;
@@ -33,14 +33,10 @@ impl std::error::Error for Claim {}
 /// Records that an operator has reset or recovered the node, so that it is separate on purpose.
 pub(crate) fn remove_marker(data_dir: &Path) {
     // It exists only on some nodes.
-    let _ = std::fs::remove_file(data_dir.join(FOUNDED_ON_EMPTY_DISK));
+    let _ = broker::mark_founded_on_empty_disk(data_dir, false);
 }
 
 impl Supervisor {
-    fn marker(&self) -> PathBuf {
-        self.config.data_dir.join(FOUNDED_ON_EMPTY_DISK)
-    }
-
     /// Runs once, before the first broker of the process starts.
     ///
     /// # Errors
@@ -63,8 +59,8 @@ impl Supervisor {
         let knows_peers = own.peers.len() > 1 || config.cluster.discovery.is_some();
         let former = if knows_peers { None } else { listen(&own).await };
         let Some(former) = former else {
-            if let Err(error) = std::fs::create_dir_all(data_dir).and_then(|()| std::fs::write(self.marker(), "")) {
-                tracing::debug!(%error, "cannot write {}", self.marker().display());
+            if let Err(error) = broker::mark_founded_on_empty_disk(data_dir, true) {
+                tracing::debug!(%error, "cannot mark the data directory as provisional");
             }
             return Ok(());
         };
