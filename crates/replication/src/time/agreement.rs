@@ -62,6 +62,10 @@ pub(crate) struct Samples {
     pub(crate) age_ms: u64,
     /// The confirmed cluster times of other members.
     pub(crate) confirmed: Vec<Bounds>,
+    /// Those of them that are from voters.
+    pub(crate) confirmed_by_voters: Vec<Bounds>,
+    /// Whether this node is a voter.
+    pub(crate) is_voter: bool,
     /// The connected members whose release does not report its clock.
     pub(crate) legacy_members: usize,
 }
@@ -156,13 +160,13 @@ impl TimeAgreement {
         self.status
     }
 
-    /// Whether a member uses an earlier time, which the system clocks of the majority support. That member has started without
-    /// hearing this node. Its timestamps would expire early here.
+    /// Whether a member uses an earlier time, and neither the system clocks nor the cluster times of a majority support this node's.
+    /// That member has started without hearing this node. Its timestamps would expire early here.
     pub(crate) fn is_superseded(&self, samples: &Samples) -> bool {
-        let is_ahead_of =
-            |other: &Bounds, time: Bounds| time.earliest.saturating_sub(other.latest) > MAX_LEADER_SKEW_MS;
-        self.status.lead_ms > MAX_LEADER_SKEW_MS
-            && self.time.is_some_and(|time| samples.confirmed.iter().any(|other| is_ahead_of(other, time)))
+        let Some(time) = self.time.filter(|_| self.status.lead_ms > MAX_LEADER_SKEW_MS) else { return false };
+        let is_behind = |other: &Bounds| time.earliest.saturating_sub(other.latest) > MAX_LEADER_SKEW_MS;
+        let supporters = samples.confirmed_by_voters.iter().filter(|other| !is_behind(other)).count();
+        samples.confirmed.iter().any(is_behind) && supporters + usize::from(samples.is_voter) < samples.quorum()
     }
 
     /// Does not count an interval of the monotonic clock. If it has really passed, the time follows another member, or else the system
@@ -246,6 +250,9 @@ impl TimeAgreement {
         let before_skip = self.time.map_or(0, |time| time.latest);
         let resumed = self.resumed.unwrap_or(0);
         let offset = offset.max(taken.min(bounds.earliest.max(before_skip).max(resumed)));
+        // A pause can stop both clocks of this node. A smaller difference is ignored, because following it would undo the slew.
+        let of_majority = Bounds::of_quorum(&samples.confirmed_by_voters, samples.quorum()).map(|it| it.earliest);
+        let offset = of_majority.filter(|time| time.saturating_sub(offset) > CLOCK_TOLERANCE_MS).unwrap_or(offset);
         let target = bounds.earliest;
         let step = self.step.map(|step| Step { target, lowest: step.lowest.min(target), ..step });
         // A delayed sample, or the last one of a failed voter, does not show that the step has lasted.
@@ -470,6 +477,39 @@ mod tests {
             let samples = Samples { confirmed: exact(&[other]), ..samples(3, &clocks) };
             run(&mut agreement, 1..=1, &samples);
             assert_eq!(agreement.is_superseded(&samples), is_superseded, "{clocks:?} {other}");
+        }
+    }
+
+    #[test]
+    fn a_node_whose_clocks_have_stopped_follows_a_majority_that_is_ahead_of_the_system_clocks() {
+        let with_voters = |clocks: &[u64], times: &[u64]| Samples {
+            confirmed: exact(times),
+            confirmed_by_voters: exact(times),
+            is_voter: true,
+            ..samples(3, clocks)
+        };
+        for pause_ms in [60_000, 2 * HOUR] {
+            let mut running = started(&samples(3, &[AHEAD; 3]));
+            let seen = with_voters(&[TRUE, TRUE, TRUE - pause_ms], &[AHEAD, AHEAD - pause_ms]);
+            running.update(1, &seen);
+            assert!(!running.is_superseded(&seen));
+
+            let mut paused = started(&samples(3, &[AHEAD; 3]));
+            let clocks = [TRUE, TRUE + pause_ms, TRUE + pause_ms];
+            paused.update(1, &with_voters(&clocks, &[AHEAD + pause_ms; 2]));
+            assert_eq!(paused.time(), Some(Bounds::exact(AHEAD + pause_ms)));
+        }
+    }
+
+    #[test]
+    fn a_non_voter_does_not_support_a_time_that_is_ahead() {
+        let confirmed = exact(&[AHEAD, TRUE]);
+        for (is_voter, voter_times) in [(true, &[TRUE][..]), (false, &[AHEAD, TRUE])] {
+            let (mut agreement, confirmed_by_voters) = (started(&samples(3, &[AHEAD; 3])), exact(voter_times));
+            let seen =
+                Samples { confirmed: confirmed.clone(), confirmed_by_voters, is_voter, ..samples(3, &[TRUE; 3]) };
+            agreement.update(1, &seen);
+            assert!(agreement.is_superseded(&seen));
         }
     }
 

@@ -101,9 +101,9 @@ impl TimeState {
         }
     }
 
-    /// The confirmed cluster times of the other members. One from before a suspend would supersede this node's corrected time.
-    fn confirmed_times(&self, configuration: &Configuration) -> Vec<Bounds> {
-        let of_members = self.samples.iter().filter(|(member, _)| configuration.contains(**member));
+    /// The confirmed cluster times of the selected peers. One from before a suspend would supersede this node's corrected time.
+    fn confirmed_times(&self, is_selected: impl Fn(MemberId) -> bool) -> Vec<Bounds> {
+        let of_members = self.samples.iter().filter(|(member, _)| is_selected(**member));
         let current = of_members.filter(|(_, sample)| !self.agreement.may_predate_suspend(sample.sent_ms));
         current.filter_map(|(_, sample)| sample.confirmed).collect()
     }
@@ -238,7 +238,9 @@ impl ClusterTime {
             voters: configuration.voters.len(),
             clocks: configuration.voters.iter().filter_map(clock_of).collect(),
             age_ms: of_voters.map(|sample| sample.age_ms(monotonic_ms)).max().unwrap_or(0),
-            confirmed: state.confirmed_times(&configuration),
+            confirmed: state.confirmed_times(|member| configuration.contains(member)),
+            confirmed_by_voters: state.confirmed_times(|member| configuration.voters.contains(&member)),
+            is_voter: configuration.voters.contains(&self.peers.me()),
             legacy_members,
         };
         let (before, was_stepping) = (state.agreement.status(), state.agreement.pending_step_ms().is_some());
@@ -256,7 +258,7 @@ impl ClusterTime {
         state.stops_at_ms =
             is_checked.then_some(monotonic_ms.saturating_add(u64::try_from(max_gap_ms).unwrap_or(u64::MAX)));
         clock::set_ceiling(state.stops_at_ms.map_or(u64::MAX, |at| at.saturating_add(time.earliest)));
-        clock::set_sole_voter(samples.voters == 1 && configuration.voters.contains(&self.peers.me()));
+        clock::set_sole_voter(samples.voters == 1 && samples.is_voter);
         if let Some(step_ms) = state.agreement.pending_step_ms().filter(|_| !was_stepping) {
             tracing::warn!(step_ms, "system clocks have stepped forwards; the cluster time follows in 10 seconds");
         }
@@ -360,14 +362,13 @@ mod tests {
     #[test]
     fn a_sample_from_before_a_suspend_does_not_supersede_the_time() {
         const GAP: u64 = 60_000;
-        let voters @ [_, second, third, ..] = [1, 2, 3, 4, 5].map(member);
-        let configuration = Configuration::of_voters(voters);
+        let [second, third] = [2, 3].map(member);
         let report =
             |sent_ms, offset| Sample { confirmed: Some(Bounds::exact(offset)), ..sample(sent_ms, offset + sent_ms) };
         let update_to = |state: &mut TimeState, monotonic_ms, offsets: [u64; 5]| {
-            let (clocks, confirmed) = (offsets.map(Bounds::exact).to_vec(), state.confirmed_times(&configuration));
+            let (clocks, confirmed) = (offsets.map(Bounds::exact).to_vec(), state.confirmed_times(|_| true));
             let samples =
-                Samples { own: offsets[0], voters: 5, clocks, age_ms: monotonic_ms, confirmed, legacy_members: 0 };
+                Samples { own: offsets[0], voters: 5, clocks, age_ms: monotonic_ms, confirmed, ..Samples::default() };
             state.agreement.update(monotonic_ms, &samples);
             assert!(!state.agreement.is_superseded(&samples));
         };
