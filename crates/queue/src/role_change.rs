@@ -5,6 +5,9 @@
 
 use crate::{Journal, Machine, Settings, Tally};
 
+/// A node resends its pending requests after its report. A queue that is due for deletion as unused waits this long for them.
+const RESENT_REQUESTS_MS: u64 = 1000;
+
 /// How long a new leader waits for the other nodes, in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FailoverTimeouts {
@@ -92,6 +95,9 @@ impl Machine {
         } else if !self.settings.auto_delete {
             // The consumers of a dead node end now, so the expiry starts now.
             self.used(latest);
+        }
+        if let Some(at) = self.abandoned_at() {
+            self.need_upkeep().used_at += (latest + RESENT_REQUESTS_MS).saturating_sub(at);
         }
         true
     }

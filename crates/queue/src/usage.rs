@@ -81,6 +81,12 @@ impl Machine {
         }
     }
 
+    /// Whether the queue has no consumer, and its settings delete it when it is unused.
+    pub(crate) fn may_be_abandoned(&self) -> bool {
+        self.consumers.len() == 0
+            && (self.settings.auto_delete || self.settings.rule(|limits| limits.expires_ms).is_some())
+    }
+
     /// Whether the queue has been unused for so long that it is deleted.
     pub(crate) fn is_abandoned(&self) -> bool {
         let now = self.upkeep.as_ref().map(|upkeep| upkeep.now);

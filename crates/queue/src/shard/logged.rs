@@ -220,6 +220,22 @@ impl Shard {
         }
     }
 
+    /// Counts a request as a use of its queue before the request runs. The queue could otherwise be deleted as unused while it waits.
+    pub fn note_request(&mut self, op: &Op) {
+        let (Op::Attach { queue, .. } | Op::Get { queue, .. } | Op::Declared { queue, .. }) = *op else { return };
+        let (latest, timeouts) = (self.work.latest(), self.failover_timeouts);
+        let Some(machine) = self.queue_mut(queue).filter(|machine| machine.may_be_abandoned()) else { return };
+        match op {
+            Op::Declared { .. } => machine.declared(latest),
+            _ => machine.used(latest),
+        }
+        if let (Op::Attach { .. }, Some(upkeep)) = (op, &mut machine.upkeep) {
+            // A new consumer cancels a postponed auto-delete.
+            upkeep.consumers_return_ms = Some(timeouts.consumers_return_ms);
+        }
+        self.look_at(queue);
+    }
+
     /// Whether a late node's report can change what this op deletes or cancels.
     fn depends_on_reports(&self, op: &Op) -> bool {
         let late = |queue| self.queue(queue).filter(|machine| machine.reservation.awaits_reports);

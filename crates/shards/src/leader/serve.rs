@@ -59,6 +59,7 @@ impl Leader {
                 }
                 // Without an entry, the next leader could miss the queue, or send the dead letters again.
                 Op::Create { .. } | Op::DeadLetterDone { .. } => is_settling = true,
+                Op::Attach { .. } | Op::Get { .. } | Op::Declared { .. } => cx.queues.note_request(op),
                 _ => {}
             }
         }
@@ -229,10 +230,13 @@ impl Leader {
         None
     }
 
-    /// The ops of a batch from `first` on have to wait. While a node is late, that can outlast their client's timeout.
-    fn note_wait(&mut self, id: BatchId, batch: &Batch, first: usize, queues: &Shard) {
+    /// The ops of a batch from `first` on have to wait. While a node is late, that can outlast their client's timeout and
+    /// their queue's expiry. The leader then repeats this call at each poll of the late nodes.
+    fn note_wait(&mut self, id: BatchId, batch: &Batch, first: usize, queues: &mut Shard) {
         if !self.reports.late.is_empty() {
-            self.replies.note_wait(batch.connection, id, batch.ops.get(first..).unwrap_or_default(), queues);
+            let ops = batch.ops.get(first..).unwrap_or_default();
+            self.replies.note_wait(batch.connection, id, ops, queues);
+            ops.iter().for_each(|op| queues.note_request(op));
         }
     }
 

@@ -126,6 +126,16 @@ impl Fixture {
         self.node.events.take().into_iter().filter(|(session, _)| *session == self.session).map(|it| it.1).collect()
     }
 
+    /// Runs turns and commits for this long, and advances the time of the queues too. Returns the events.
+    fn run_for(&mut self, duration_ms: u64) -> Vec<Event> {
+        let (end_ms, mut events) = (self.now_ms + duration_ms, Vec::new());
+        while self.now_ms < end_ms {
+            self.queues.set_now(self.now_ms);
+            events.extend(self.commit());
+        }
+        events
+    }
+
     /// Applies the enqueues and removals of the proposed entries, and ends the turn.
     fn commit(&mut self) -> Vec<Event> {
         for (proposed, payload) in std::mem::take(&mut self.uncommitted) {
@@ -549,5 +559,46 @@ fn rule_17_a_queue_is_not_unused_while_a_node_is_late() {
         it.commit();
         let counts = it.queues.queue(QUEUE).expect("it has a consumer").counts();
         assert_eq!((counts.ready, counts.unacked), (1, 1));
+    }
+}
+
+fn expire_after(expires_ms: u64) -> Option<Box<QueueLimits>> {
+    Some(Box::new(QueueLimits { expires_ms: Some(expires_ms), ..QueueLimits::default() }))
+}
+
+#[test]
+fn rule_17_a_queue_outlives_the_wait_of_its_exclusive_consumer() {
+    let spec = queue::ConsumerSpec { exclusive: true, ..queue::ConsumerSpec::default() };
+    let detach = Op::Detach { queue: QUEUE, consumer: CONSUMER, requeue: true, is_bulk_close: false, token: None };
+    for (auto_delete, limits, earlier) in [(false, expire_after(2000), vec![]), (true, None, vec![consume(), detach])] {
+        let mut it = with_late_node(|it| (it.auto_delete, it.limits) = (auto_delete, limits));
+        it.send(2, earlier);
+        let consumer = queue::ConsumerId { local: 2, ..CONSUMER };
+        it.send(3, [Op::Attach { queue: QUEUE, consumer, spec, token: Some(TOKEN) }]);
+        assert_events!(it.run_for(13_000), [Event::Reply { reply: Reply::Attached { .. }, .. }, _]);
+        assert_eq!(it.logged_messages(), 2);
+    }
+}
+
+#[test]
+fn rule_17_a_new_queue_does_not_expire_while_its_consumer_waits_behind_a_purge() {
+    let (mut it, queue) = (with_late_node(|_| {}), QueueId(QUEUE.0 + (1 << 20)));
+    it.send(2, [Op::Create { queue, settings: Settings { limits: expire_after(2000), ..follower_settings() } }]);
+    it.send(3, [Op::Purge { queue: QUEUE, token: Some(Token(1)) }]);
+    it.send(4, [Op::Attach { queue, consumer: CONSUMER, spec: queue::ConsumerSpec::default(), token: Some(TOKEN) }]);
+    it.run_for(13_000);
+    assert_eq!(it.queues.queue(queue).expect("it has not expired").counts().consumers, 1);
+}
+
+#[test]
+fn rule_17_an_overdue_queue_waits_for_the_requests_that_follow_the_last_report() {
+    for is_consumed in [false, true] {
+        let mut it = with_late_node(|it| it.limits = expire_after(2000));
+        it.run_for(5000);
+        it.node.dead_node.set(Some(member(3)));
+        it.run_for(300);
+        it.send(2, if is_consumed { vec![consume()] } else { Vec::new() });
+        it.run_for(1000);
+        assert_eq!(it.queues.queue(QUEUE).is_some(), is_consumed);
     }
 }
