@@ -564,7 +564,7 @@ impl Forwarder {
 }
 
 /// The token of an op's reply.
-fn token_of(op: &Op) -> Option<Token> {
+pub(crate) fn token_of(op: &Op) -> Option<Token> {
     match op {
         Op::Declared { token, .. } | Op::Count { token, .. } | Op::Get { token, .. } | Op::Pick { token, .. } => {
             Some(*token)

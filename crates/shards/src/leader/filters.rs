@@ -9,6 +9,7 @@ use inboxes::Event;
 use queue::{Batch, Effect, Enqueue, Op, Overflow, PublishId, Shard};
 
 use super::{Context, Environment};
+use crate::forwarder::token_of;
 
 pub(super) fn enqueues(batch: &Batch) -> impl Iterator<Item = &Enqueue> {
     batch.ops.iter().filter_map(|op| if let Op::Enqueue(enqueue) = op { Some(enqueue) } else { None })
@@ -81,6 +82,14 @@ fn buffer_bytes(batch: &Batch) -> u64 {
 /// Removes the messages of a batch. A message that was to move within this shard stays in its source queue.
 pub(super) fn remove_messages(batch: &mut Arc<Batch>) {
     let is_kept = |op: &&Op| !matches!(op, Op::Enqueue(_) | Op::Identify(_) | Op::DeadLetterDone { .. });
+    let ops = batch.ops.iter().filter(is_kept).cloned().collect();
+    *batch = Arc::new(Batch { ops, buffers: batch.buffers.clone(), ..**batch });
+}
+
+/// Removes the requests that the forwarder has omitted from its `resent` copy of a batch. They were answered or withdrawn.
+pub(super) fn remove_answered(batch: &mut Arc<Batch>, resent: &Batch) {
+    let unanswered: Vec<_> = resent.ops.iter().filter_map(token_of).collect();
+    let is_kept = |op: &&Op| token_of(op).is_none_or(|token| unanswered.contains(&token));
     let ops = batch.ops.iter().filter(is_kept).cloned().collect();
     *batch = Arc::new(Batch { ops, buffers: batch.buffers.clone(), ..**batch });
 }

@@ -32,11 +32,14 @@ impl Leader {
             // It may have to follow the deferred messages.
             self.proposals.entry.end_deferral();
         }
-        if let Some(open) = self.batches.get(id) {
+        if self.batches.get(id).is_some() {
             filters::repeat_rejections(from, id, &batch, &self.results, cx);
-            // A new session has repeated it. Its commands run again, because their replies may have been lost.
+            // A new session has repeated it. Its unanswered commands run again, because their replies may have been lost.
+            let open = self.batches.get_mut(id);
+            filters::remove_answered(&mut open.batch, &batch);
+            let batch = Arc::clone(&open.batch);
             if open.next_op.is_some() {
-                self.batches.get_mut(id).next_op = Some(0);
+                open.next_op = Some(0);
             } else if let Some(next_op) = self.run_commands(from, id, &batch, 0, cx) {
                 self.batches.get_mut(id).next_op = Some(next_op);
                 self.batches.enqueue(id, connection, None);

@@ -602,3 +602,19 @@ fn rule_17_an_overdue_queue_waits_for_the_requests_that_follow_the_last_report()
         assert_eq!(it.queues.queue(QUEUE).is_some(), is_consumed);
     }
 }
+
+#[test]
+fn rule_7_an_answered_request_does_not_run_again_with_its_waiting_batch() {
+    let mut it = Fixture::new(None);
+    it.late.insert(member(3));
+    it.fail_over();
+    it.send(1, [publish(1), publish(2)]);
+    it.commit();
+    it.queues.hand_out_freely();
+    let get = Op::Get { queue: QUEUE, holder: CONSUMER, no_ack: true, token: Token(1) };
+    let delete = Op::Delete { queue: QUEUE, if_unused: true, if_empty: false, token: Some(TOKEN) };
+    assert_events!(it.send(2, [get, delete.clone()]), [Event::Reply { reply: Reply::Get(Some(_)), .. }]);
+    it.reconnect();
+    assert_events!(it.send(2, [delete]), []);
+    assert_eq!(it.queues.queue(QUEUE).expect("its deletion waits").counts().ready, 1);
+}
