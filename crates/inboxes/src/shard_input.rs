@@ -55,6 +55,8 @@ pub enum ClientInput {
     Unregister(u64),
     /// Sets a consumer's link credit, or the prefetch that it shares with its channel.
     Limit(ConsumerId, Share),
+    /// Responds when no earlier batch that ends a consumer is pending. An in-memory shard drops it, which closes the channel.
+    AwaitDetachments(Sender<()>),
 }
 
 /// An input about the forwarder on another node.

@@ -27,6 +27,8 @@ use crate::settings::Settings;
 
 /// How long a node that stops waits for others to take over what it leads.
 const DRAIN_PATIENCE: Duration = Duration::from_secs(3);
+/// How long a stopping node waits for the leaders to end its consumers. It covers an election. A shard without a majority never responds.
+const DETACH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long an answer is waited for. On a full disk changes wait for space; the caller is told that they do.
 pub const ANSWER_PATIENCE: Duration = Duration::from_secs(30);
@@ -275,13 +277,16 @@ impl Node {
         self.groups().drain(DRAIN_PATIENCE).await;
     }
 
-    /// Closes all client connections with `320 CONNECTION_FORCED`, and waits up to `timeout` for them to end.
+    /// Closes all client connections with `320 CONNECTION_FORCED`, and waits up to `timeout` for them and their consumers to end.
     pub async fn close_connections(&self, timeout: Duration) {
         self.connections.tell_all(|| Event::Shutdown);
         let deadline = tokio::time::Instant::now() + timeout;
         while self.connections.count() > 0 && tokio::time::Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
+        // A leader would treat the remaining consumers as those of a failed node, and delete their auto-delete queues.
+        let deadline = deadline.min(tokio::time::Instant::now() + DETACH_TIMEOUT);
+        let _ = tokio::time::timeout_at(deadline, self.shards.await_detachments()).await;
     }
 
     /// Writes what the durable shards still have for the log, and closes it. Comes last: nothing durable works after it.

@@ -47,6 +47,7 @@ pub(crate) struct FakeNode {
     pub(crate) resumed_at: Cell<Duration>,
     pub(crate) is_lease_expired: Cell<bool>,
     pub(crate) is_log_full: Cell<bool>,
+    pub(crate) is_draining: Cell<bool>,
     pub(crate) has_older_peer: Cell<bool>,
     pub(crate) dead_node: Cell<Option<MemberId>>,
     pub(crate) disconnected_timeout_ms: Cell<u64>,
@@ -142,6 +143,10 @@ impl Environment for &FakeNode {
 
     fn may_have_clients(&self, node: MemberId) -> bool {
         self.dead_node.get() != Some(node)
+    }
+
+    fn is_draining(&self, _: Option<MemberId>) -> bool {
+        self.is_draining.get()
     }
 
     fn has_record(&self, _: QueueId) -> bool {

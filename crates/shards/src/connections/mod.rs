@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use cluster::MemberId;
 use inboxes::{ConnectionHandle, Event, Limit, ShardSlot, Share, Waiter};
 use queue::{Admission, Chunk, ConsumerId, Departure, Effect, LoadedMessage, Op, QueueId, Shard, SpilledMessage};
-use replication::{Groups, NodeMessage};
+use replication::NodeMessage;
 use rustc_hash::FxHashMap;
 use topology::ConnectionId;
 
@@ -40,8 +40,8 @@ pub(crate) struct ShardConnections {
     pub(crate) is_inline: bool,
     /// The shard's epoch in which the current deliveries and dead letters were made.
     pub(crate) epoch: u64,
-    /// Reports which nodes are stopping. Only a durable shard has it, because only its queues outlive a node.
-    groups: Option<Arc<Groups>>,
+    /// Why the batch that is being executed ends its consumers. Only a durable shard sets it, because only its queues outlive a node.
+    pub(crate) departure: Departure,
 }
 
 struct Client {
@@ -186,15 +186,8 @@ impl Admission for ShardConnections {
         self.set_remote_consumer(consumer, None);
     }
 
-    fn departure(&self, connection: u64) -> Departure {
-        let Some((groups, client)) = self.groups.as_ref().zip(self.connections.get(&connection)) else {
-            return Departure::Client;
-        };
-        match &client.remote {
-            Some(remote) if groups.is_draining(remote.node) => Departure::OtherNodeStops,
-            None if groups.is_draining(groups.peers().me()) => Departure::ThisNodeStops,
-            _ => Departure::Client,
-        }
+    fn departure(&self, _connection: u64) -> Departure {
+        self.departure
     }
 
     fn clock_ms(&self) -> u64 {
@@ -214,13 +207,8 @@ impl ShardConnections {
             is_shared: false,
             is_inline: false,
             epoch: 0,
-            groups: None,
+            departure: Departure::Client,
         }
-    }
-
-    /// Sets the storage of the replica that this node has opened.
-    pub(crate) fn use_replica(&mut self, disk: Disk, groups: Arc<Groups>) {
-        (self.disk, self.groups) = (disk, Some(groups));
     }
 
     pub(crate) fn register(&mut self, handle: Arc<ConnectionHandle>) {

@@ -220,6 +220,15 @@ impl ShardContext {
         &self.stream_users
     }
 
+    /// Waits until the leaders of the durable shards have ended the consumers of this node's closed connections.
+    pub async fn await_detachments(&self) {
+        for shard in self.table.shard_ids() {
+            let (done, response) = oneshot::channel();
+            self.table.durable_mailbox(shard).send(ShardInput::Client(ClientInput::AwaitDetachments(done)));
+            let _ = response.await;
+        }
+    }
+
     /// Waits until the durable shards have proposed their remaining entries.
     pub async fn flush(&self) {
         let mut responses = Vec::new();

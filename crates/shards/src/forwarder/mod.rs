@@ -206,6 +206,11 @@ impl Forwarder {
         !self.pending.is_empty() || !self.held.is_empty()
     }
 
+    /// Whether a batch that ends a consumer or holder is not done.
+    pub(crate) fn has_pending_detach(&self) -> bool {
+        self.pending.iter().flat_map(|pending| &pending.batch.ops).any(|op| matches!(op, Op::Detach { .. }))
+    }
+
     /// The batches that are not done, from this number on.
     pub(crate) fn pending_from(&self, number: u64) -> Vec<PendingBatch> {
         let start = self.pending.partition_point(|pending| pending.number < number);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use cluster::MemberId;
 use durable::BatchId;
-use queue::Batch;
+use queue::{Batch, Departure};
 use rustc_hash::FxHashMap;
 
 /// Replaces the entry number of a batch whose messages wait for room in the log.
@@ -21,6 +21,8 @@ pub(super) struct OpenBatch {
     pub(super) next_op: Option<usize>,
     /// Its settlements are not committed yet.
     pub(super) is_settling: bool,
+    /// Why it ends consumers, as of its arrival. Its connection and its node can be gone when its commands run.
+    pub(super) departure: Departure,
 }
 
 #[derive(Default)]

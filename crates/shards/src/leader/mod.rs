@@ -72,6 +72,8 @@ pub(crate) trait Environment: SettingsSource + Transport {
     fn consumer_disconnected_timeout_ms(&self, queue: QueueId) -> u64;
     /// Whether another node can have clients: it is not a standby, and is not considered dead.
     fn may_have_clients(&self, node: MemberId) -> bool;
+    /// Whether a node is stopping gracefully, or is in maintenance mode. `None` stands for this node.
+    fn is_draining(&self, node: Option<MemberId>) -> bool;
     /// Whether the metadata has a record of this queue.
     fn has_record(&self, queue: QueueId) -> bool;
     /// Whether the metadata has applied the declaration of this queue. The queue may have been deleted since.

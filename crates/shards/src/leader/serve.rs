@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use cluster::MemberId;
 use durable::BatchId;
-use queue::{Batch, Effect, Op, QueueId, Settings, Shard};
+use queue::{Batch, Departure, Effect, Op, QueueId, Settings, Shard};
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::batches::{BLOCKED, OpenBatch};
@@ -37,17 +37,17 @@ impl Leader {
             // A new session has repeated it. Its unanswered commands run again, because their replies may have been lost.
             let open = self.batches.get_mut(id);
             filters::remove_answered(&mut open.batch, &batch);
-            let batch = Arc::clone(&open.batch);
+            let (batch, departure) = (Arc::clone(&open.batch), open.departure);
             if open.next_op.is_some() {
                 open.next_op = Some(0);
-            } else if let Some(next_op) = self.run_commands(from, id, &batch, 0, cx) {
+            } else if let Some(next_op) = self.run_commands(from, id, &batch, 0, departure, cx) {
                 self.batches.get_mut(id).next_op = Some(next_op);
                 self.batches.enqueue(id, connection, None);
             }
             return;
         }
         let (mut has_messages, mut is_settling, mut settles_uncommitted) = (false, batch.urgent, false);
-        let mut awaits_blocked = false;
+        let (mut awaits_blocked, mut has_detach) = (false, false);
         for op in &batch.ops {
             match op {
                 Op::Enqueue(_) => has_messages = true,
@@ -62,6 +62,7 @@ impl Leader {
                 }
                 // Without an entry, the next leader could miss the queue, or send the dead letters again.
                 Op::Create { .. } | Op::DeadLetterDone { .. } => is_settling = true,
+                Op::Detach { .. } => has_detach = true,
                 Op::Attach { .. } | Op::Get { .. } | Op::Declared { .. } => cx.queues.note_request(op),
                 _ => {}
             }
@@ -81,7 +82,13 @@ impl Leader {
         tracing::trace!(connection, ?id, has_messages, is_settling, "processing a batch");
         // A repeated batch that was done precedes the queued ones.
         let must_queue = has_messages || is_blocked || (!is_repeated && self.batches.has_queued(connection));
-        let next_op = if must_queue { Some(0) } else { self.run_commands(from, id, &batch, 0, cx) };
+        let departure = match (has_detach && cx.env.is_draining(from), from) {
+            (false, _) => Departure::Client,
+            (true, Some(_)) => Departure::OtherNodeStops,
+            (true, None) => Departure::ThisNodeStops,
+        };
+        let next_op = if must_queue { Some(0) } else { self.run_commands(from, id, &batch, 0, departure, cx) };
+        is_settling |= next_op.is_none() && needs_commit(departure);
         let entry =
             (has_messages || is_blocked).then(|| if is_blocked { BLOCKED } else { self.log_messages(id, &batch, cx) });
         if is_settling {
@@ -89,7 +96,7 @@ impl Leader {
         } else if next_op.is_none() {
             return report_done(from, id, connection, cx);
         }
-        self.batches.insert(id, OpenBatch { from, batch, next_op, is_settling });
+        self.batches.insert(id, OpenBatch { from, batch, next_op, is_settling, departure });
         if next_op.is_some() {
             self.batches.enqueue(id, connection, entry);
         }
@@ -157,7 +164,7 @@ impl Leader {
         // A batch that has to wait delays only the later ones of its connection. They stay in the queue, before `at`.
         let (committed, mut waiting, mut at) = (self.proposals.last_committed(), FxHashSet::default(), 0);
         while let Some(id) = self.batches.ready_at(at, committed) {
-            let OpenBatch { from, batch, next_op, .. } = self.batches.get_mut(id).clone();
+            let OpenBatch { from, batch, next_op, is_settling, departure } = self.batches.get_mut(id).clone();
             if waiting.contains(&batch.connection) {
                 self.note_wait(id, &batch, next_op.unwrap_or(0), cx.queues);
                 at += 1;
@@ -165,11 +172,16 @@ impl Leader {
             }
             let will_repeat =
                 from.is_some_and(|node| cx.connections.sessions.will_repeat(node, id.incarnation, id.number));
-            let next_op = next_op.filter(|_| !will_repeat).and_then(|op| self.run_commands(from, id, &batch, op, cx));
+            let next_op =
+                next_op.filter(|_| !will_repeat).and_then(|op| self.run_commands(from, id, &batch, op, departure, cx));
             if next_op.is_some() {
                 waiting.insert(batch.connection);
             } else {
                 self.batches.dequeue(at, batch.connection);
+                if needs_commit(departure) && !is_settling {
+                    self.batches.get_mut(id).is_settling = true;
+                    self.settlements.add(id, true, None);
+                }
             }
             if self.batches.update(id, |open| open.next_op = next_op).is_some() {
                 report_done(from, id, batch.connection, cx);
@@ -189,10 +201,12 @@ impl Leader {
         id: BatchId,
         batch: &Batch,
         first: usize,
+        departure: Departure,
         cx: &mut Context<'_, impl Environment>,
     ) -> Option<usize> {
         let connection = batch.connection;
         let is_connected = cx.connections.has(connection);
+        cx.connections.departure = departure;
         for (index, op) in batch.ops.iter().enumerate().skip(first) {
             match op {
                 // The publisher slows down until the queue's removals have caught up.
@@ -258,6 +272,11 @@ impl Leader {
         self.settings.note(&settings);
         settings
     }
+}
+
+/// Whether a batch that has ended consumers is done only after the next entry. That entry records that their auto-delete queues stay.
+fn needs_commit(departure: Departure) -> bool {
+    departure != Departure::Client
 }
 
 fn report_done(from: Option<MemberId>, id: BatchId, connection: u64, cx: &mut Context<'_, impl Environment>) {

@@ -618,3 +618,25 @@ fn rule_7_an_answered_request_does_not_run_again_with_its_waiting_batch() {
     assert_events!(it.send(2, [delete]), []);
     assert_eq!(it.queues.queue(QUEUE).expect("its deletion waits").counts().ready, 1);
 }
+
+#[test]
+fn an_auto_delete_queue_outlives_the_consumer_of_a_stopping_node_that_ends_after_its_connection() {
+    let detach = Op::Detach { queue: QUEUE, consumer: CONSUMER, requeue: true, is_bulk_close: false, token: None };
+    for is_draining in [false, true] {
+        let mut it = Fixture::new(None);
+        it.settings.auto_delete = true;
+        it.fail_over();
+        it.send(1, [consume()]);
+        it.node.is_draining.set(is_draining);
+        // The detachment waits for the commit of the message.
+        it.send(2, [publish(1), detach.clone()]);
+        it.receive(Request::Ended { connection: CONNECTION });
+        it.node.is_draining.set(false);
+        let is_done = |events: Vec<Event>| events.iter().any(|it| matches!(it, Event::BatchDone { number: 2, .. }));
+        assert_eq!(is_done(it.commit()), !is_draining);
+        assert_eq!(is_done(it.commit()), is_draining);
+        it.fail_over();
+        it.run_for(10_000);
+        assert_eq!(it.queues.queue(QUEUE).is_some(), is_draining);
+    }
+}

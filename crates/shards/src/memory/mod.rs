@@ -174,7 +174,8 @@ impl MemoryShard {
                     sessions::suspend(member, &mut self.queues, &mut self.connections, &mut self.effects);
                 }
                 ShardInput::Link { member, is_up: true } => self.connections.sessions.await_hello(member),
-                ShardInput::FromLeader { .. }
+                ShardInput::Client(ClientInput::AwaitDetachments(_))
+                | ShardInput::FromLeader { .. }
                 | ShardInput::LeaderAnnounced { .. }
                 | ShardInput::Recovered(_)
                 | ShardInput::Link { .. }

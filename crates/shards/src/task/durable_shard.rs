@@ -58,7 +58,7 @@ impl SharedTask {
         assert!(task.replica.is_none(), "shard {id} has at most one replica on a node");
         let replica = task.replica.insert(Replica::new(Arc::clone(context), id, restored, this.clone()));
         let disk = Disk::Log(replica.state().reader.clone(), Arc::clone(context.memory()));
-        task.clients.connections.use_replica(disk, Arc::clone(context.groups()));
+        task.clients.connections.disk = disk;
         context.table().set_replica(id, Some(this));
     }
 

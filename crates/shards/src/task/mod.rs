@@ -8,6 +8,7 @@ use std::sync::Arc;
 use cluster::MemberId;
 use inboxes::{ClientInput, Event, ReplicaInput, ShardInput, ShardSlot};
 use queue::{Batch, Delivery, GetReply, Reply};
+use tokio::sync::oneshot;
 
 use crate::clients::Clients;
 use crate::context::ShardContext;
@@ -21,12 +22,14 @@ struct ShardTask {
     replica: Option<Replica>,
     /// The deadline for which the task is sleeping. A turn on the log thread wakes the task if it needs an earlier one.
     wakes_at_ms: Option<u64>,
+    /// The response to [`ClientInput::AwaitDetachments`], while a detachment is pending.
+    detached: Option<oneshot::Sender<()>>,
 }
 
 impl ShardTask {
     fn new(context: Arc<ShardContext>, slot: ShardSlot) -> Self {
         let clients = Clients::new(slot, context.peers().incarnation());
-        Self { context, slot, clients, replica: None, wakes_at_ms: None }
+        Self { context, slot, clients, replica: None, wakes_at_ms: None, detached: None }
     }
 
     fn turn(&mut self, inputs: Vec<ShardInput>) {
@@ -92,6 +95,7 @@ impl ShardTask {
             ClientInput::Register(handle) => connections.register(handle),
             ClientInput::Unregister(connection) => self.unregister(connection),
             ClientInput::Limit(consumer, share) => forwarder.limit(consumer, share, connections),
+            ClientInput::AwaitDetachments(done) => self.detached = Some(done),
         }
     }
 
@@ -125,6 +129,9 @@ impl ShardTask {
         match &mut self.replica {
             Some(replica) => replica.end_turn(clients),
             None => clients.connections.flush_local(),
+        }
+        if let Some(done) = self.detached.take_if(|_| !clients.forwarder.has_pending_detach()) {
+            let _ = done.send(());
         }
     }
 }
