@@ -151,14 +151,14 @@ fn hex(bytes: &[u8]) -> String {
 
 #[test]
 fn the_encoding_is_compatible_with_the_first_release() {
-    let said: Vec<Vec<u8>> = messages().iter().map(|message| message.encode().concat()).collect();
-    let lines: Vec<String> = said.iter().map(|bytes| hex(bytes)).collect();
+    let encoded: Vec<Vec<u8>> = messages().iter().map(|message| message.encode().concat()).collect();
+    let lines: Vec<String> = encoded.iter().map(|bytes| hex(bytes)).collect();
     let kept: Vec<&str> = KEPT.lines().collect();
     for (number, (line, kept)) in lines.iter().zip(&kept).enumerate() {
-        assert_eq!(line, kept, "message {number} is said otherwise: that takes a new version of the links");
+        assert_eq!(line, kept, "the encoding of message {number} has changed, which needs a new protocol version");
     }
     assert_eq!(lines.len(), kept.len(), "{}", lines.join("\n"));
-    for (bytes, message) in said.into_iter().zip(messages()) {
+    for (bytes, message) in encoded.into_iter().zip(messages()) {
         let read = NodeMessage::decode(&bytes.into()).unwrap_or_else(|_| panic!("{message:?} cannot be read"));
         assert_eq!(std::mem::discriminant(&read), std::mem::discriminant(&message));
         assert_eq!(read.encode().concat(), message.encode().concat(), "{message:?}");
