@@ -239,9 +239,11 @@ impl Node {
                     // A member that was removed and added again never accepts a snapshot from before its removal.
                     let outdated = self.group_mut(group).filter(|it| snapshot.index.0 < it.configured_at());
                     let Some(members) = outdated.map(|it| it.configuration().members()) else { return };
-                    // A transfer to a removed or silent member would keep the snapshot on offer until its timeout.
+                    // A transfer to a removed or silent member would keep the snapshot on offer until its timeout. A transfer
+                    // to a standby can last indefinitely, and must not delay a move.
                     let is_in_use = self.transfers.sending.iter().any(|((of, to), sending)| {
-                        *of == group && members.contains(to) && now < sending.active_at + SILENCE_TIMEOUT
+                        let is_active = now < sending.active_at + SILENCE_TIMEOUT;
+                        *of == group && members.contains(to) && !self.standbys.contains(to) && is_active
                     });
                     if !is_in_use {
                         self.abandon_snapshot(group, snapshot);
