@@ -350,7 +350,12 @@ impl Alarms {
         if self.settings.disk_free_limit_bytes.bytes() == 0 || store.message_bytes() < file_bytes / 2 {
             return u64::MAX;
         }
-        let log = store.log().usage();
+        self.room_for_backlog(free_bytes)
+    }
+
+    /// The result of [`Self::room_above_working_space`] on a node that has a backlog.
+    fn room_for_backlog(&self, free_bytes: u64) -> u64 {
+        let (log, file_bytes) = (self.shards.store().log().usage(), u64::from(self.settings.log_file_bytes));
         // The size of the files in transit is an upper bound. They must neither set nor clear the alarm.
         let transit_bytes = if self.driver.own_alarms() & DISK_SHORT == 0 { log.transit_bytes } else { 0 };
         let available = free_bytes.saturating_add((log.disk_bytes + transit_bytes).saturating_sub(log.live_bytes));
@@ -459,6 +464,9 @@ impl Alarms {
         self.shards.integrity().set_disk_free_limit(limit);
         let free = self.shards.store().fs().free_bytes(self.shards.store().dir()).unwrap_or(u64::MAX);
         self.driver.set_free_bytes(free);
+        // A move must not set the alarm. One log file covers what arrives until the planner has the next report.
+        let until_alarm = free.saturating_sub(limit).min(self.room_for_backlog(free));
+        self.shards.peers().set_own_room_bytes(until_alarm.saturating_sub(self.settings.log_file_bytes.into()));
         let others = self.shards.peers().alarms_of_others();
         let room = self.room_above_working_space(free);
         let is_short = free < limit || room == 0 || self.shards.store().is_full() || self.is_forced(DISK_SHORT);

@@ -48,11 +48,8 @@ pub(crate) fn changes(
         // The shrunk nodes that are running then receive replicas.
         inputs["reserves"] = members.iter().filter(|node| connected.contains(node)).count().into();
     }
-    let store = shards.store();
-    let free_bytes = peers.list().into_iter().filter_map(|peer| Some((peer.member, peer.free_bytes?)));
-    let free_bytes = free_bytes.chain(store.fs().free_bytes(store.dir()).map(|bytes| (peers.me(), bytes)));
     let planner = Planner {
-        room: &free_bytes.map(|(node, bytes)| (node, bytes.saturating_sub(disk_free_limit))).collect(),
+        room: &peers.room_for_moves(disk_free_limit),
         rules: map.rules(),
         factor: scale.factor,
         shards: count,

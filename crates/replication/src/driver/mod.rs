@@ -138,6 +138,7 @@ impl Driver {
             is_standby: self.membership.wants_standby(),
             // A node that reaches only a standby cannot serve its clients, so that link must not postpone its failure detection.
             links: if is_standby { Vec::new() } else { self.peers.connected() },
+            room_bytes: Some(self.peers.own_room_bytes()),
         }
     }
 
@@ -225,9 +226,10 @@ impl Driver {
                 free_bytes,
                 is_standby,
                 links,
+                room_bytes,
             } => {
                 let previous = peers.update(from, |peer| {
-                    (peer.wants_standby, peer.links) = (Some(is_standby), links);
+                    (peer.wants_standby, peer.links, peer.room_bytes) = (Some(is_standby), links, room_bytes);
                     (peer.alarms, peer.has_data, peer.free_bytes) = (alarms, has_data, free_bytes);
                     std::mem::replace(&mut peer.incarnation, run)
                 });

@@ -61,6 +61,8 @@ pub struct PeerState {
     pub(crate) alarms: u8,
     /// The free disk space in that message, less what [`Peers::claim_disk_space`] has claimed since.
     pub free_bytes: Option<u64>,
+    /// The disk space that shard moves may use on it, according to that message. Older releases do not report it.
+    pub(crate) room_bytes: Option<u64>,
     /// The nodes to which it has a link, according to that message. Older releases report none.
     pub(crate) links: Vec<MemberId>,
     /// When it will be declared dead. `None` while it is up, and after that declaration.
@@ -94,6 +96,8 @@ pub struct Peers {
     common_level: AtomicU8,
     /// The lowest feature level with which the cluster admits a node.
     admission_level: AtomicU8,
+    /// The disk space that shard moves may use on this node.
+    room_bytes: AtomicU64,
     requests: Requests,
     /// The next unused number for a forwarding session.
     next_session: AtomicU64,
@@ -133,6 +137,7 @@ impl Peers {
             levels: Arc::new(StoredLevels::load(snapshots)),
             common_level: AtomicU8::new(0),
             admission_level: AtomicU8::new(0),
+            room_bytes: AtomicU64::new(u64::MAX),
             requests: Requests::new(admin_requests),
             next_session: AtomicU64::new(1),
             pauses: PauseDetector::new(SHORT_PAUSE),
@@ -281,6 +286,25 @@ impl Peers {
         has_room
     }
 
+    /// Sets the disk space that shard moves may use on this node. The next status reports it.
+    pub fn set_own_room_bytes(&self, bytes: u64) {
+        self.room_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    pub(crate) fn own_room_bytes(&self) -> u64 {
+        self.room_bytes.load(Ordering::Relaxed)
+    }
+
+    /// The disk space that shard moves may use on each node, if it is known. A node that reports only its free space is assumed to
+    /// have this `disk_free_limit`.
+    pub fn room_for_moves(&self, disk_free_limit: u64) -> BTreeMap<MemberId, u64> {
+        let of_peer = |peer: &PeerState| {
+            let above_limit = peer.free_bytes.map(|free| free.saturating_sub(disk_free_limit));
+            Some((peer.member, peer.room_bytes.or(above_limit)?))
+        };
+        self.states.read().iter().filter_map(of_peer).chain([(self.me, self.own_room_bytes())]).collect()
+    }
+
     /// The connected nodes that may have issued a direct reply-to key. A key has only a hash of its node, so two can match.
     pub fn issuers_of(&self, key: ReplyKey) -> Vec<MemberId> {
         let is_issuer = |peer: &&PeerState| peer.is_up && key.0.starts_with(&names::node_mark(peer.member));
@@ -371,6 +395,7 @@ impl Peers {
                 incarnation: 0,
                 alarms: 0,
                 free_bytes: None,
+                room_bytes: None,
                 links: Vec::new(),
                 dead_at: None,
                 disconnected_at: Duration::ZERO,

@@ -109,6 +109,8 @@ pub enum NodeMessage {
         is_standby: bool,
         /// The nodes to which the sender has a link. They are sent only together with `free_bytes`.
         links: Vec<MemberId>,
+        /// The disk space that shard moves may use on the sender. It is sent only together with `free_bytes`. Older nodes do not report it.
+        room_bytes: Option<u64>,
     },
     /// A message for the consumer that takes direct replies under this key.
     DirectReply { key: [u8; 22], message: Message },
@@ -184,7 +186,18 @@ impl NodeMessage {
                 out.byte(4);
                 out.shared(announcement);
             }
-            Self::NodeStatus { run, alarms, level, others, histories, has_data, free_bytes, is_standby, links } => {
+            Self::NodeStatus {
+                run,
+                alarms,
+                level,
+                others,
+                histories,
+                has_data,
+                free_bytes,
+                is_standby,
+                links,
+                room_bytes,
+            } => {
                 out.byte(5);
                 out.number(*run);
                 let bits = LEVEL_BITS.iter().filter(|(lowest, _)| level >= lowest);
@@ -209,6 +222,7 @@ impl NodeMessage {
                         out.flag(*is_standby);
                         out.number(links.len().min(MAX_NODES) as u64);
                         links.iter().take(MAX_NODES).for_each(|member| out.number(member.raw()));
+                        room_bytes.iter().for_each(|&bytes| out.number(bytes));
                     }
                 }
             }
@@ -401,7 +415,19 @@ fn read_status(input: &mut Reader<'_>) -> Read<NodeMessage> {
     let is_standby = !input.rest.is_empty() && input.byte()? == 1;
     let count = if input.rest.is_empty() { 0 } else { input.as_::<usize>().filter(|count| *count <= MAX_NODES)? };
     let links = (0..count).map(|_| MemberId::from_raw(input.number()?)).collect::<Read<_>>()?;
-    Some(NodeMessage::NodeStatus { run, alarms, level, others, histories, has_data, free_bytes, is_standby, links })
+    let room_bytes = if input.rest.is_empty() { None } else { Some(input.number()?) };
+    Some(NodeMessage::NodeStatus {
+        run,
+        alarms,
+        level,
+        others,
+        histories,
+        has_data,
+        free_bytes,
+        is_standby,
+        links,
+        room_bytes,
+    })
 }
 
 fn put_exchange_state(out: &mut Writer, state: &ExchangeState) {

@@ -126,6 +126,7 @@ fn messages() -> Vec<NodeMessage> {
             free_bytes: None,
             is_standby: false,
             links: Vec::new(),
+            room_bytes: None,
         },
         NodeMessage::DirectReply { key: [9; 22], message: Message::from_parts(b"\0\x01k", b"\0\0", b"body") },
         NodeMessage::Progress(Progress::Applied(7)),
