@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use cluster::MemberId;
+use cluster::placement::ROOM_PER_BYTE;
 use durable::shard_group;
 use metadata::{AdminOp, Change};
 use node::placement::{NodeFlag, StoredPlacement};
@@ -11,6 +12,7 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 use topology::ShardId;
 
+use crate::problems::size;
 use crate::{Admin, AdminError, Row, row};
 
 /// The fields of [`Admin::shards`].
@@ -18,9 +20,22 @@ pub const SHARD_FIELDS: &[&str] = &["shard", "leader", "replicas", "voters", "ta
 
 /// How long `shrink` waits for the moves. It is below the lifetime of an HTTP connection.
 const SHRINK_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long `shrink` waits while no move is possible. It covers an election, and the planner's choice of other targets.
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long `shrink` waits for the placement rules. A node has them within half a second after its start.
 const RULES_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The next step for a [`SpaceShortage`].
+pub(crate) const SPACE_REMEDY: &str = "Free disk space on that node, consume messages, or add a node";
+
+/// Moves that wait for disk space on their receivers.
+pub(crate) struct SpaceShortage {
+    /// The number of their shards.
+    pub(crate) shards: usize,
+    /// A sentence about the largest of those shards.
+    pub(crate) cause: String,
+}
 
 /// The nodes that store a shard, and those that will. Standbys are in neither list.
 pub(crate) struct Replicas {
@@ -108,7 +123,7 @@ impl Admin {
     /// Moves all replicas away from a node, and waits for that. The node keeps serving clients.
     ///
     /// # Errors
-    /// The node is not a member or is a standby; too few nodes would remain; or the moves have not ended in time.
+    /// The node is not a member or is a standby; too few nodes would remain; or the moves are blocked or have not ended in time.
     pub async fn shrink(&mut self, name: &str) -> Result<(), AdminError> {
         let refused = |reason: String| AdminError::Refused(format!("cannot shrink node {name}: {reason}"));
         self.check_metadata_lease().await.map_err(|reason| AdminError::Unavailable(reason.to_string()))?;
@@ -120,42 +135,107 @@ impl Admin {
         let Some(factor) = self.replication_factor().await else {
             return Err(refused("this node does not know the replication factor yet. Repeat the command".to_owned()));
         };
-        let shrunk = StoredPlacement::read(self.node.directory()).shrunk;
-        let nodes = self.node.membership().nodes();
-        let others = nodes.iter().filter(|it| it.member != member && !it.is_standby && !shrunk.contains(&it.member));
-        let (remaining, running) = (others.clone().count(), others.filter(|node| node.is_running).count());
-        if remaining < factor {
-            return Err(refused(format!(
-                "{remaining} nodes would remain, which is fewer than cluster.replication_factor ({factor}; the largest value on any \
-                 node applies). Add a node first, or remove this one with reset or forget_cluster_node"
-            )));
-        }
+        let running = self.remaining_nodes(member, factor).map_err(refused)?.iter().filter(|it| it.is_running).count();
         if running < factor {
             return Err(refused(format!(
                 "only {running} of the other nodes are running, and each shard needs {factor} replicas. Start the nodes that are down"
             )));
         }
         let record = self.audit("node.shrink", "", name);
-        self.change_placement(NodeFlag::Shrunk.set(member, true)).await?;
+        if !StoredPlacement::read(self.node.directory()).shrunk.contains(&member) {
+            self.change_placement(NodeFlag::Shrunk.set(member, true)).await?;
+            // A concurrent command may have shrunk another node.
+            if let Err(reason) = self.remaining_nodes(member, factor) {
+                self.change_placement(NodeFlag::Shrunk.set(member, false)).await?;
+                return Err(refused(reason));
+            }
+        }
         record.succeeded();
-        let deadline = Instant::now() + SHRINK_TIMEOUT;
+        let (deadline, mut unblocked_at) = (Instant::now() + SHRINK_TIMEOUT, Instant::now());
         loop {
             let (map, shards) = (self.node.membership().shard_map(), self.node.shards().table().shard_ids());
             let is_in_group = |shard| self.node.membership().configuration(shard_group(shard)).contains(member);
-            let left = shards.filter(|it| map.has_replica(*it, member) != Some(false) || is_in_group(*it)).count();
-            if left == 0 {
+            let left: Vec<ShardId> =
+                shards.filter(|it| map.has_replica(*it, member) != Some(false) || is_in_group(*it)).collect();
+            if left.is_empty() {
                 return Ok(());
             }
             if !StoredPlacement::read(self.node.directory()).shrunk.contains(&member) {
                 return Err(refused("it was grown or removed meanwhile".to_owned()));
             }
-            if Instant::now() >= deadline {
+            let too_few = self.remaining_nodes(member, map.rules().factor.unwrap_or(factor)).err();
+            let obstacle = too_few.or_else(|| self.obstacle_to_moves(&left));
+            if obstacle.is_none() {
+                unblocked_at = Instant::now();
+            }
+            if Instant::now() >= deadline.min(unblocked_at + BLOCKED_TIMEOUT) {
+                let state = match obstacle {
+                    Some(obstacle) => format!(", which cannot move: {obstacle}. The moves then continue"),
+                    None => ". The moves continue".to_owned(),
+                };
                 return Err(AdminError::Unavailable(format!(
-                    "node {name} still has {left} shards. The moves continue; follow them with list_shards"
+                    "node {name} still has {} shards{state}; follow them with list_shards",
+                    left.len()
                 )));
             }
             sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// The nodes that can store replicas if `member` is shrunk. Fails if they are fewer than `factor`.
+    fn remaining_nodes(&self, member: MemberId, factor: usize) -> Result<Vec<ClusterNode>, String> {
+        let (mut nodes, shrunk) = (self.node.membership().nodes(), StoredPlacement::read(self.node.directory()).shrunk);
+        nodes.retain(|it| it.member != member && !it.is_standby && !shrunk.contains(&it.member));
+        if nodes.len() < factor {
+            return Err(format!(
+                "{} nodes would remain, which is fewer than cluster.replication_factor ({factor}; the largest value on any node \
+                 applies). Add a node first, or remove this one with reset or forget_cluster_node",
+                nodes.len()
+            ));
+        }
+        Ok(nodes)
+    }
+
+    /// Why none of these shards can move without an operator, and the remedy.
+    fn obstacle_to_moves(&self, shards: &[ShardId]) -> Option<String> {
+        let membership = self.node.membership();
+        let (available, lost): (Vec<ShardId>, Vec<ShardId>) =
+            shards.iter().copied().partition(|shard| membership.has_quorum(shard_group(*shard)));
+        if available.is_empty() {
+            return lost.first().map(|shard| format!("shard {shard} has no majority. Start the nodes that are down"));
+        }
+        // A move of any shard can free space.
+        let map = membership.shard_map();
+        let is_moving = |shard| {
+            map.partial_record(shard).is_some_and(|record| record.next != record.replicas)
+                && membership.has_quorum(shard_group(shard))
+        };
+        let shortage = self.space_shortage(&available).filter(|it| it.shards == available.len())?;
+        (!self.node.shards().table().shard_ids().any(is_moving))
+            .then(|| format!("they wait for disk space. {}. {SPACE_REMEDY}", shortage.cause))
+    }
+
+    /// Describes those of the shards whose next move waits for disk space.
+    pub(crate) fn space_shortage(&self, shards: &[ShardId]) -> Option<SpaceShortage> {
+        let map = self.node.membership().shard_map();
+        let room = self.node.peers().room_for_moves(self.node.settings().disk_free_limit_bytes.bytes());
+        let shortage = |&shard: &ShardId| {
+            let record = map.partial_record(shard).filter(|record| record.next == record.replicas)?;
+            let needed = self.node.shards().table().announcement(shard)?.status.bytes.saturating_mul(ROOM_PER_BYTE);
+            let receivers = record.target.iter().filter(|node| !record.replicas.contains(node));
+            let rooms = receivers.map(|node| (room.get(node).copied().unwrap_or(u64::MAX), *node));
+            let (available, node) = rooms.max().filter(|(available, _)| *available < needed)?;
+            Some((needed, shard, node, available))
+        };
+        let waiting: Vec<_> = shards.iter().filter_map(shortage).collect();
+        let &(needed, shard, node, available) = waiting.iter().max()?;
+        let cause = format!(
+            "Shard {shard} needs {} on node {}, which has room for {} before its disk alarm",
+            size(needed),
+            self.name_of(node),
+            size(available)
+        );
+        Some(SpaceShortage { shards: waiting.len(), cause })
     }
 
     /// Lets a node receive replicas again after [`Self::shrink`]. It does not wait for the moves.

@@ -17,7 +17,7 @@ use storage::GroupId;
 
 use crate::member::{Configuration, MemberId};
 
-pub use planner::{MAX_INCOMING_MOVES, Planner, Recovery, ShardReport};
+pub use planner::{MAX_INCOMING_MOVES, Planner, ROOM_PER_BYTE, Recovery, ShardReport};
 pub use rebalance::rebalance;
 
 /// The voters of a group in a cluster of three or four nodes. They tolerate one failure.

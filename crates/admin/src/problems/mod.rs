@@ -101,7 +101,7 @@ fn worst(mut problems: Vec<Problem>) -> Vec<Value> {
 }
 
 /// Formats a size with a binary unit.
-fn size(bytes: u64) -> String {
+pub(crate) fn size(bytes: u64) -> String {
     let (mut value, mut units) = (bytes as f64, ["bytes", "KiB", "MiB", "GiB", "TiB"].into_iter());
     let mut unit = units.next().unwrap_or_default();
     for next in units {

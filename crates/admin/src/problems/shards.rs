@@ -1,4 +1,4 @@
-//! Shards that have lost their majority while the rest of the cluster works, and shards that too few voters protect.
+//! Shards that have lost their majority while the rest of the cluster works, shards that too few voters protect, and moves that wait for disk space.
 
 use cluster::placement::MIN_VOTERS;
 use durable::{METADATA, shard_group};
@@ -6,6 +6,7 @@ use topology::ShardId;
 
 use super::{Problem, Severity};
 use crate::Admin;
+use crate::shard_placement::SPACE_REMEDY;
 
 /// The most queues that one problem names. `list_queues name state` shows all of them.
 const MAX_NAMED_QUEUES: usize = 10;
@@ -16,7 +17,18 @@ impl Admin {
         if !self.node.membership().has_quorum(METADATA) {
             return Vec::new();
         }
-        self.node.shards().table().shard_ids().filter_map(|shard| self.problem_of_shard(shard)).collect()
+        let shards: Vec<ShardId> = self.node.shards().table().shard_ids().collect();
+        let shortage = self.space_shortage(&shards).map(|shortage| Problem {
+            kind: "no_space_for_move",
+            severity: Severity::Warning,
+            object: ("cluster", None, self.node.cluster_name()),
+            title: format!("The moves of {} shards wait for disk space", shortage.shards),
+            cause: format!("{}. A shard that has lost a replica stays without it meanwhile", shortage.cause),
+            next_step: SPACE_REMEDY.to_owned(),
+            since_ms: None,
+            weight: 0,
+        });
+        shards.iter().filter_map(|shard| self.problem_of_shard(*shard)).chain(shortage).collect()
     }
 
     fn problem_of_shard(&self, shard: ShardId) -> Option<Problem> {

@@ -15,7 +15,7 @@ use crate::member::{Configuration, MemberId};
 /// The most shards that one node copies at a time. Further copies would compete with its clients for the disk and the network.
 pub const MAX_INCOMING_MOVES: usize = 2;
 /// A node receives a shard only if it has room for this many times the shard's messages. Its log also holds metadata and dead space.
-const ROOM_PER_BYTE: u64 = 2;
+pub const ROOM_PER_BYTE: u64 = 2;
 /// The weight of all queues of the cluster together, and likewise of all stored bytes.
 const WEIGHT_UNITS: u128 = 1 << 30;
 
