@@ -140,6 +140,8 @@ pub(crate) struct ReplicatedMetadata {
 struct Transfers {
     outgoing: Option<(SnapshotId, Bytes)>,
     incoming: Option<(SnapshotId, Vec<u8>)>,
+    /// A complete snapshot that the disk has refused, and the time of the next attempt to store it.
+    unstored: Option<(SnapshotId, Bytes, Instant)>,
     /// Stored here, until the log has taken it over.
     arrived: Option<(SnapshotId, Bytes)>,
 }
@@ -271,6 +273,7 @@ impl ReplicatedMetadata {
         if self.look_at <= now {
             self.look_at = now + LOOK_INTERVAL;
             self.release_log_files();
+            self.retry_unstored_snapshot();
             self.resume_blocked();
             self.reconcile_members();
             self.update_placement();

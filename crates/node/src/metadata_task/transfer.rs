@@ -1,23 +1,28 @@
 //! The whole state on its way from or to another node.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use amqp::Exception;
 use bytes::Bytes;
-use cluster::Event as GroupEvent;
+use cluster::{Event as GroupEvent, SnapshotId};
 use durable::METADATA;
 use metadata::{Applied, ClusterOp};
 use queue::{Op, QueueId};
 use storage::Index;
+use tokio::time::Instant;
 
 use super::items::Items;
 use super::state::{decode, encode};
 use super::{INCOMING, NAME, ReplicatedMetadata, Transfers};
 
+/// The delay before a received snapshot is written again after a disk error. Each attempt blocks the metadata task.
+const STORE_RETRY_DELAY: Duration = Duration::from_secs(5);
+
 impl ReplicatedMetadata {
     /// The whole state goes to a node that lacks too much for the log, or comes from one.
     pub(super) fn transfer_event(&mut self, event: GroupEvent) {
-        let Transfers { outgoing, incoming, arrived } = &mut self.transfers;
+        let Transfers { outgoing, incoming, unstored, arrived } = &mut self.transfers;
         match event {
             GroupEvent::SnapshotWanted => {
                 let applied = self.state.applied;
@@ -33,7 +38,7 @@ impl ReplicatedMetadata {
                 self.group.with_node(|node, _| node.snapshot_piece(METADATA, to, snapshot, offset, piece, last));
             }
             GroupEvent::SnapshotOffered { snapshot } => {
-                *incoming = Some((snapshot, Vec::new()));
+                (*incoming, *unstored) = (Some((snapshot, Vec::new())), None);
                 self.group.with_node(|node, now| node.accept_snapshot(METADATA, snapshot, 0, Bytes::new(), now));
             }
             GroupEvent::SnapshotPiece { snapshot, bytes, last, .. } => {
@@ -42,21 +47,35 @@ impl ReplicatedMetadata {
                 let stored = state.len() as u64;
                 if last {
                     let state = Bytes::from(std::mem::take(state));
-                    if let Err(error) = self.shards.store().snapshots().store(INCOMING, std::slice::from_ref(&state)) {
-                        self.group.with_node(|node, now| node.snapshot_store_failed(METADATA, snapshot, now));
-                        return tracing::error!(%error, "cannot store the metadata snapshot received from another node; retrying");
-                    }
-                    *arrived = Some((snapshot, state));
+                    return self.store_received_snapshot(snapshot, state);
                 }
                 self.group.with_node(|node, now| node.snapshot_stored(METADATA, snapshot, stored, now));
             }
-            GroupEvent::SnapshotDropped { .. } => *incoming = None,
+            GroupEvent::SnapshotDropped { .. } => (*incoming, *unstored) = (None, None),
             GroupEvent::SnapshotInstalled { index, .. } => {
                 let (_, state) = arrived.take_if(|(id, _)| id.index == index).expect("the snapshot was stored earlier");
                 *incoming = None;
                 self.install(index, &state);
             }
             other => tracing::debug!(event = ?other, "ignored a Raft event"),
+        }
+    }
+
+    /// Stores a complete snapshot, and hands it to Raft. After a disk error it stays in memory, so that the leader need not send it again.
+    fn store_received_snapshot(&mut self, snapshot: SnapshotId, state: Bytes) {
+        if let Err(error) = self.shards.store().snapshots().store(INCOMING, std::slice::from_ref(&state)) {
+            self.transfers.unstored = Some((snapshot, state, Instant::now() + STORE_RETRY_DELAY));
+            return tracing::error!(%error, "cannot store the metadata snapshot received from another node; retrying");
+        }
+        let stored = state.len() as u64;
+        self.transfers.arrived = Some((snapshot, state));
+        self.group.with_node(|node, now| node.snapshot_stored(METADATA, snapshot, stored, now));
+    }
+
+    /// Called periodically.
+    pub(super) fn retry_unstored_snapshot(&mut self) {
+        if let Some((snapshot, state, _)) = self.transfers.unstored.take_if(|(.., at)| *at <= Instant::now()) {
+            self.store_received_snapshot(snapshot, state);
         }
     }
 

@@ -35,8 +35,10 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_BUFFERED_BYTES: usize = 24 << 20;
 /// The delay before a step is repeated: the replica is busy, or no other replica has supplied the data.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The delay after a disk error.
+/// The delay after a disk error. It doubles with each further error, because every attempt fetches data.
 const ERROR_DELAY: Duration = Duration::from_secs(1);
+/// The longest such delay. Attempts must continue on a full disk, because the missing messages may have been consumed.
+const MAX_ERROR_DELAY: Duration = Duration::from_secs(16);
 /// How often progress is logged.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -64,6 +66,8 @@ pub(crate) struct CatchUp {
     /// The fetched messages that the next checkpoint writes to a segment.
     buffer: Vec<NewMessage>,
     buffered_bytes: usize,
+    /// The delay after the next disk error.
+    error_delay: Duration,
     /// Stream chunks were staged since the last checkpoint.
     has_staged: bool,
     received_bytes: u64,
@@ -97,6 +101,7 @@ impl CatchUp {
             absent: Vec::new(),
             buffer: Vec::new(),
             buffered_bytes: 0,
+            error_delay: ERROR_DELAY,
             has_staged: false,
             received_bytes: 0,
             remaining_bytes: 0,
@@ -119,12 +124,25 @@ impl CatchUp {
                 Ok(false) => {}
                 Err(error) => {
                     tracing::warn!(shard = self.shard_id.0, %error, "cannot store data during catch-up; retrying");
-                    tokio::time::sleep(ERROR_DELAY).await;
+                    self.back_off().await;
                 }
             }
         }
         self.context.integrity().set_remaining(self.shard_id, None);
         self.context.integrity().set_lacks_space(self.shard_id, false);
+    }
+
+    /// Discards the data that was not stored, and waits for the next attempt. New disk space ends the wait.
+    async fn back_off(&mut self) {
+        (self.buffer, self.buffered_bytes) = (Vec::new(), 0);
+        let (retry_at, free_bytes) = (Instant::now() + self.error_delay, self.space.free_bytes());
+        self.error_delay = MAX_ERROR_DELAY.min(2 * self.error_delay);
+        loop {
+            tokio::time::sleep(ERROR_DELAY).await;
+            if Instant::now() >= retry_at || !self.is_wanted() || self.space.has_grown_from(free_bytes) {
+                return;
+            }
+        }
     }
 
     fn is_wanted(&self) -> bool {
@@ -256,6 +274,7 @@ impl CatchUp {
         let (messages, has_staged) = (std::mem::take(&mut self.buffer), std::mem::take(&mut self.has_staged));
         let (context, manifest, shard_id) = (Arc::clone(&self.context), Arc::clone(&self.manifest), self.shard_id);
         let group = self.reader.group();
+        let has_data = has_staged || !messages.is_empty();
         self.buffered_bytes = 0;
         let stored = blocking(move || {
             let store = context.store();
@@ -264,6 +283,9 @@ impl CatchUp {
         });
         let stored = stored.await;
         self.checkpoint_at = Instant::now();
+        if stored.is_ok() && has_data {
+            self.error_delay = ERROR_DELAY;
+        }
         stored
     }
 }

@@ -49,12 +49,22 @@ impl DiskSpace {
         Self { context, shard_id, snapshot, manifest: Some(manifest), follower, waiting_since: None }
     }
 
+    /// The free disk space; `u64::MAX` if it is unknown.
+    pub(crate) fn free_bytes(&self) -> u64 {
+        let store = self.context.store();
+        store.fs().free_bytes(store.dir()).unwrap_or(u64::MAX)
+    }
+
+    /// Whether the free space exceeds an earlier value by enough for further responses.
+    pub(crate) fn has_grown_from(&self, free_bytes: u64) -> bool {
+        self.free_bytes() > free_bytes.saturating_add(MARGIN_BYTES)
+    }
+
     /// Returns whether the next request may be sent. Otherwise it has waited briefly, because the response would set the disk alarm.
     /// `buffered_bytes` are fetched, but not written yet.
     pub(crate) async fn make_room(&mut self, buffered_bytes: u64) -> bool {
         let (context, shard_id, snapshot) = (Arc::clone(&self.context), self.shard_id, self.snapshot);
-        let (store, integrity) = (self.context.store(), self.context.integrity());
-        let free_bytes = store.fs().free_bytes(store.dir()).unwrap_or(u64::MAX);
+        let (integrity, free_bytes) = (self.context.integrity(), self.free_bytes());
         let limit = integrity.disk_free_limit_bytes.load(Ordering::Relaxed);
         let spare = free_bytes.saturating_sub(limit).saturating_sub(buffered_bytes + MARGIN_BYTES);
         let log_bytes = SPARE_LOG_FILES * u64::from(self.context.settings().log_file_bytes);
