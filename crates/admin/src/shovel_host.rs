@@ -66,6 +66,7 @@ impl Administration {
         nodes.retain(|node| node.is_running);
         // The others may run it, and without them there is no queue to take from.
         let is_minority = nodes.len() * 2 <= all || !self.node.directory().knows_metadata();
+        nodes.retain(|node| !node.wants_standby);
         move |vhost, name| {
             // Nodes in maintenance do so only if there are no others.
             let chosen = nodes.iter().max_by_key(|node| (!node.is_draining, weight(vhost, name, &node.name)));

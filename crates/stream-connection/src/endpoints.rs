@@ -61,8 +61,11 @@ impl Streaming {
         }
     }
 
-    /// Tells another node where clients find this one.
+    /// Tells another node where clients find this one. A standby has no endpoint, because it serves no clients.
     pub fn answer_about_stream_endpoint(&self) -> Value {
+        if self.node.is_standby() {
+            return Value::Null;
+        }
         let Addresses { plain, with_tls } = self.stream_addresses();
         json!({"node": self.name_in_cluster(), "plain": [plain.host, plain.port], "tls": [with_tls.host, with_tls.port]})
     }

@@ -201,6 +201,9 @@ impl Admin {
             } else if progress.has_all_data(node.member) == Some(false) {
                 problems.push(replication_lag(&node.name, progress.lag(node.member, true)));
             }
+            if node.wants_standby && !node.is_standby {
+                problems.push(voting_standby(&node.name));
+            }
         }
         let placement = self.placement();
         let warnings = placement["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str);
@@ -253,6 +256,20 @@ fn rank(problem: &Value) -> [usize; 2] {
     let position = |order: &[&str], field| order.iter().position(|it| problem[field] == *it).unwrap_or(order.len());
     let severities = [Severity::Critical, Severity::Warning, Severity::Note].map(Severity::name);
     [position(&ROOT_CAUSES, "kind"), position(&severities, "severity")]
+}
+
+fn voting_standby(node: &str) -> Problem {
+    Problem {
+        kind: "standby_keeps_votes",
+        severity: Severity::Warning,
+        object: ("node", None, node.to_owned()),
+        title: format!("Node {node} has cluster.standby, but still votes"),
+        cause: "A member becomes a standby only if three other voters remain. Until then, confirms can wait for it, and it serves no clients"
+            .to_owned(),
+        next_step: "Add a node, or restart this node without cluster.standby".to_owned(),
+        since_ms: None,
+        weight: 0,
+    }
 }
 
 fn node_down(node: &str, has_quorum: bool) -> Problem {

@@ -10,7 +10,7 @@
 //!
 //! A catch-up can saturate the connections of its node, and would delay all groups that the node leads. Such a node reports a reach
 //! that is lower by one, unless no other node has its reach. A node that is still starting cannot serve its shards, so it always reports
-//! the lower reach. Nodes that start together then have equal reaches.
+//! the lower reach. Nodes that start together then have equal reaches. A node that serves no clients also reports the lower reach.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -44,6 +44,11 @@ impl Node {
     /// Sets whether this node is still starting, and would not serve a shard that it leads.
     pub fn set_starting(&mut self, is_starting: bool) {
         self.is_starting = is_starting;
+    }
+
+    /// Makes this node leave the leadership of its groups to the other voters, because it serves no clients.
+    pub fn avoid_leadership(&mut self) {
+        self.avoids_leadership = true;
     }
 
     /// Whether a node, this one or a peer, is about to stop.
@@ -124,7 +129,8 @@ impl Node {
         let reached = members.iter().filter(|member| **member == self.me || self.peers.is_reachable(**member)).count();
         let reached = u8::try_from(reached).unwrap_or(u8::MAX);
         let can_replace = |peer: &MemberId| self.may_lead(*peer) && self.peers.reach(*peer) >= reached;
-        let yields = self.is_starting || (self.is_catching_up() && members.iter().any(can_replace));
+        let yields =
+            self.is_starting || self.avoids_leadership || (self.is_catching_up() && members.iter().any(can_replace));
         self.reach = reached.saturating_sub(yields.into()).max(NodeStatus::NOT_RECEIVING + 1);
         let is_outreached = members.iter().any(|member| self.peers.reach(*member) > self.reach);
         self.outreached_since = is_outreached.then(|| self.outreached_since.unwrap_or(now));

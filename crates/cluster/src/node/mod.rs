@@ -122,6 +122,8 @@ pub struct Node {
     draining: bool,
     /// See [`Node::set_starting`].
     is_starting: bool,
+    /// See [`Node::avoid_leadership`].
+    avoids_leadership: bool,
     /// When the disk was last found stalled. `None` after it has recovered.
     stalled_at: Option<Duration>,
     /// See [`Node::set_clock_outliers`].
@@ -170,6 +172,7 @@ impl Node {
             reach: 0,
             draining: false,
             is_starting: false,
+            avoids_leadership: false,
             stalled_at: None,
             clock_outliers: BTreeSet::new(),
             standbys: BTreeSet::new(),

@@ -129,6 +129,10 @@ impl Membership {
         }
         self.restart_guard.open_groups(&starts)?;
         self.fence_groups();
+        if self.wants_standby() {
+            // It can still be a voter. Stream protocol publishers must connect to the leader.
+            self.groups.with_node(|node, _| node.avoid_leadership());
+        }
         Ok(())
     }
 

@@ -28,6 +28,8 @@ pub struct ClusterNode {
     pub is_draining: bool,
     /// It stores all data, but never votes, leads or serves clients.
     pub is_standby: bool,
+    /// It has `cluster.standby`, and therefore serves no clients. It is not a standby while the cluster needs its votes.
+    pub wants_standby: bool,
     /// The number of durable shards that it leads.
     pub leads: usize,
     /// It has its assigned role, voter or learner, in each of its Raft groups. This says nothing about its replication progress.
@@ -274,6 +276,9 @@ impl Membership {
         let groups: Vec<_> = self.groups.ids().map(with_roles).collect();
         let leaders: Vec<_> = self.groups.table().shard_ids().filter_map(|shard| self.groups.leader(shard)).collect();
         let up = self.peers.connected();
+        let wishes = self.peers.list().into_iter().filter(|peer| peer.wants_standby == Some(true));
+        let wishes: Vec<MemberId> =
+            wishes.map(|peer| peer.member).chain(self.wants_standby().then_some(self.peers.me())).collect();
         let nodes = self.peers.member_records().clone();
         let has_role = |configuration: &Configuration, voters: &[MemberId], replicas: Option<&[MemberId]>, member| {
             // A joint configuration still depends on the outgoing voters.
@@ -293,6 +298,7 @@ impl Membership {
                 is_running,
                 is_draining: self.groups.is_draining(member),
                 is_standby: self.peers.is_standby(member),
+                wants_standby: wishes.contains(&member),
                 leads: leaders.iter().filter(|leader| is_running && **leader == member).count(),
                 has_assigned_roles: (groups.iter()).all(|(configuration, voters, replicas)| {
                     has_role(configuration, voters, replicas.as_deref(), member)
