@@ -37,7 +37,7 @@ pub struct LocalCopy {
     pub members: Vec<Member>,
     /// The metadata group, followed by the durable shards.
     pub groups: Vec<GroupCopy>,
-    /// The virtual host and name of each queue in the shards that were placed on other nodes. `None` if there is no such shard.
+    /// The virtual host and name of each queue in the shards that were placed on other nodes, or that a standby has not received. `None` if there is no such shard.
     pub missing_queues: Option<Vec<(String, String)>>,
 }
 
@@ -97,15 +97,20 @@ pub fn inspect(settings: &Settings) -> Result<LocalCopy, StartError> {
     // Without the cluster's ID, no running node would be recognized as a member.
     formation.restore_if_lost(log)?;
     let cluster = formation.cluster_id();
-    // Without records, a node lacks a shard only if it has just joined.
+    // Without records, a voter lacks a shard only if it has just joined. A standby can lack one indefinitely, because nothing waits for it.
+    let me = MemberId::of(store.node_id());
+    let is_standby = stored.placement.standbys.contains(&me);
     let is_missing = |group: GroupId| {
         let copy = groups.get(group.0 as usize);
-        stored.placement.shards.contains_key(&group) && copy.is_none_or(|copy| copy.configuration.is_empty())
+        (is_standby || stored.placement.shards.contains_key(&group))
+            && copy.is_none_or(|copy| copy.configuration.is_empty())
     };
     let missing = stored.shards.iter().filter(|(_, shard)| is_missing(durable::shard_group(**shard)));
-    let missing_queues = (stored.placement.shards.keys().any(|group| is_missing(*group)))
+    let missing_queues = (1..groups.len() as u32)
+        .map(GroupId)
+        .any(is_missing)
         .then(|| missing.map(|((vhost, name), _)| (vhost.to_string(), name.to_string())).collect());
-    Ok(LocalCopy { cluster, me: MemberId::of(store.node_id()), members, groups, missing_queues })
+    Ok(LocalCopy { cluster, me, members, groups, missing_queues })
 }
 
 /// What a stopped node with corrupt data still knows: its cluster's ID, and addresses of other nodes. Either can be missing.

@@ -52,7 +52,7 @@ pub(crate) struct RecoverArgs {
     /// Print the report and change nothing
     #[arg(long, conflicts_with = "yes")]
     dry_run: bool,
-    /// Recover although some shards were placed on other nodes; their queues lose all messages
+    /// Recover although this node does not store some shards; their queues lose all messages
     #[arg(long)]
     accept_loss: bool,
     /// Do not ask for confirmation
@@ -116,7 +116,7 @@ fn examine(
             check_addresses(&copy, running, listed)?;
             ensure!(
                 copy.missing_queues.is_none() || args.accept_loss || args.dry_run,
-                "this node does not store every shard, and nothing was changed. Recover a standby if there is one. Otherwise pass \
+                "this node does not store every shard, and nothing was changed. Recover a complete standby if there is one. Otherwise pass \
                  --accept-loss to continue without the messages of the listed queues"
             );
         }
