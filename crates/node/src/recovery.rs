@@ -37,7 +37,8 @@ pub struct LocalCopy {
     pub members: Vec<Member>,
     /// The metadata group, followed by the durable shards.
     pub groups: Vec<GroupCopy>,
-    /// The virtual host and name of each queue in the shards that were placed on other nodes, or that a standby has not received. `None` if there is no such shard.
+    /// The virtual host and name of each queue in the shards that were placed on other nodes, or that a standby has not received.
+    /// `None` if there is no such shard.
     pub missing_queues: Option<Vec<(String, String)>>,
 }
 

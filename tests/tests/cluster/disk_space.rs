@@ -1,6 +1,7 @@
 //! Compaction and catch-up free disk space without losing messages or reporting corruption.
 
 use std::ops::Range;
+use std::time::{Duration, Instant};
 
 use amq_protocol::protocol::{AMQPClass, BasicProperties, basic, confirm, tx};
 use amq_protocol::types::AMQPValue;
@@ -181,6 +182,29 @@ fn a_returning_node_needs_no_room_for_expired_stream_segments() {
     catches_up_on_a_small_disk("stream", |cluster| {
         _ = cluster.node(0).ctl_ok(&["set_policy", "segments", "^stream$", policy])
     });
+}
+
+#[test]
+fn a_catch_up_on_a_full_disk_backs_off() {
+    let (Some(disk), Some(full)) = (SmallDisk::mount(32), SmallDisk::mount(16)) else { return };
+    let mut cluster = start_with_small_disk(&disk);
+    cluster.is_whole();
+    cluster.stop(2);
+    fill_one(cluster.node(0), "queue", 0..16, large_body);
+    (0..2).for_each(|number| await_compaction(cluster.node(number)));
+    // Only the segments are on the full disk, so the node does not wait for its own compaction first.
+    let segments = disk.data_dir().join("segments");
+    std::fs::remove_dir(&segments).expect("the node has no segment");
+    std::os::unix::fs::symlink(full.path(), &segments).expect("the data directory is writable");
+    full.fill(0);
+    let started = Instant::now();
+    cluster.start_missing();
+    let failures = || cluster.node(2).log().matches("cannot store data during catch-up").count();
+    eventually("the catch-up fails four times", || failures() >= 4);
+    // The delays are one, two and four seconds. New free space can shorten one of them.
+    assert!(started.elapsed() >= Duration::from_secs(4));
+    full.empty();
+    cluster.is_whole();
 }
 
 /// Starts a cluster whose last node has a small disk.

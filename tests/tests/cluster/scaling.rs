@@ -8,11 +8,12 @@ use amq_protocol::types::AMQPValue;
 use rustix::process::Signal;
 use serde_json::Value;
 use warrenmq_tests::cluster::Cluster;
+use warrenmq_tests::disk::SmallDisk;
 use warrenmq_tests::http::{Http, WITH_API};
 use warrenmq_tests::methods::{ack, consume, queue_bind, queue_declare, reject, table, text};
 use warrenmq_tests::node::binary;
 use warrenmq_tests::power::skipped;
-use warrenmq_tests::{Node, Wire, With, eventually};
+use warrenmq_tests::{Node, Setup, Wire, With, eventually};
 
 /// Twelve shards keep the tests short.
 const FACTOR_3: &str = "cluster.replication_factor = 3\ncluster.shards = 12\n";
@@ -507,7 +508,7 @@ fn a_single_node_adds_shards_and_keeps_them() {
     await_added_shards(&node, 20);
     publish_to_all(&node, 40, "first");
     node.kill();
-    let setup = warrenmq_tests::Setup { config: Some(String::new()), ..node.setup().clone() };
+    let setup = Setup { config: Some(String::new()), ..node.setup().clone() };
     node.restart_as(setup).expect("it starts");
     assert_eq!(shards(&node).len(), 20);
     assert_all_have(&node, 40, &["first"]);
@@ -583,6 +584,88 @@ fn a_standby_serves_no_clients_slows_nothing_and_is_promoted_by_recover() {
     assert!(cluster.node(3).ctl_fails(&["check_readiness"]).1.contains("standby"));
     await_placement(cluster.node(4), "efg", 3);
     assert_all_have(cluster.node(4), QUEUES, &["first", "second", "third", "fourth"]);
+}
+
+/// Fills every shard, and adds a standby that takes hours to fetch that data.
+fn join_slow_standby(cluster: &mut Cluster, name: &str) {
+    publish_to_all(cluster.node(0), QUEUES, &"x".repeat(100_000));
+    join(cluster, name, "cluster.standby = true\ncatch_up.max_rate = 1\n", 0);
+    let offers = || cluster.node(number_of(name)).log().matches("receiving a snapshot from the leader").count();
+    eventually("the standby receives all shards", || offers() >= QUEUES);
+}
+
+#[test]
+fn a_slow_standby_does_not_delay_moves() {
+    let mut cluster = start(4, FACTOR_3);
+    await_placement(cluster.node(0), "abcd", 3);
+    join_slow_standby(&mut cluster, "e");
+    cluster.node(0).ctl_ok(&["shrink", "d"]);
+    let is_snapshot = |file: std::fs::DirEntry| file.file_name().to_string_lossy().starts_with("replica-");
+    eventually("d deletes its replicas", || !cluster.node(3).data_dir().read_dir().unwrap().flatten().any(is_snapshot));
+    cluster.node(0).ctl_ok(&["grow", "d", "all"]);
+    await_placement(cluster.node(0), "abcd", 3);
+}
+
+#[test]
+fn recovery_from_an_incomplete_standby_names_the_missing_queues() {
+    let mut cluster = start(3, "");
+    join_slow_standby(&mut cluster, "d");
+    (0..4).for_each(|node| cluster.kill(node));
+    let (succeeded, report) = recover(&cluster, 3, &[]);
+    assert!(!succeeded && report.contains("--accept-loss") && report.contains("Missing: queue 'q"), "{report}");
+    assert!(recover(&cluster, 3, &["--accept-loss"]).0);
+}
+
+#[test]
+fn moves_that_would_set_the_disk_alarm_of_their_receiver_wait_and_are_reported() {
+    const SHARD_BYTES: usize = 2_200_000;
+    let Some(disk) = SmallDisk::mount(14) else { return };
+    let configs = ["1MiB", "1MiB", "1MiB", "8MiB"]
+        .map(|limit| format!("{FACTOR_3}message_log.file_size = 1MiB\ndisk_free_limit.absolute = {limit}\n"));
+    let cluster = Cluster::start_many(&configs, |setup| {
+        if setup.data_dir.as_ref().is_some_and(|dir| dir.ends_with("d")) {
+            setup.data_dir = Some(disk.data_dir());
+        }
+    });
+    let (node, small) = (cluster.node(0), cluster.node(3));
+    await_placement(node, "abcd", 3);
+    node.ctl_ok(&["shrink", "d"]);
+    publish_to_all(node, QUEUES, &"x".repeat(SHARD_BYTES));
+    let is_filled = |shard: &Value| shard["bytes"].as_u64() >= Some(SHARD_BYTES as u64);
+    eventually("the leaders announce the sizes", || shards(small).iter().all(is_filled));
+
+    node.ctl_ok(&["grow", "d", "all"]);
+    let problems = || String::from_utf8_lossy(&node.ctl(&["problems"]).stdout).into_owned();
+    eventually("the moves wait", || problems().contains("wait for disk space"));
+    let (_, failure) = node.ctl_fails(&["shrink", "a"]);
+    assert!(failure.contains("wait for disk space") && failure.contains("on node d"), "{failure}");
+    assert!(!small.log().contains("disk resource limit alarm set"), "{}", small.log());
+    (0..QUEUES).for_each(|number| _ = node.ctl_ok(&["purge_queue", &format!("q{number}")]));
+    await_placement(node, "bcd", 3);
+}
+
+#[test]
+fn a_standby_that_must_keep_its_votes_gets_no_shovels_and_leads_nothing() {
+    let mut cluster = start(3, "");
+    cluster.stop(2);
+    cluster.configure(2, "cluster.standby = true");
+    cluster.start_one(2);
+    let node = cluster.node(0);
+    for number in 0..QUEUES {
+        let shovel = format!(
+            r#"{{"src-uri": "amqp://", "src-queue": "q{number}", "dest-uri": "amqp://", "dest-queue": "out"}}"#
+        );
+        node.ctl_ok(&["set_parameter", "shovel", &format!("s{number}"), &shovel]);
+    }
+    eventually("all shovels run", || {
+        let rows: Vec<Value> =
+            serde_json::from_str(&node.ctl_ok(&["shovel_status", "--formatter", "json"])).expect("JSON");
+        rows.iter().filter(|row| row["state"] == "running").count() == QUEUES
+    });
+    eventually("the other nodes lead", || shards(node).iter().all(|shard| matches!(leader_of(shard), Some(0 | 1))));
+    assert!(
+        String::from_utf8_lossy(&node.ctl(&["problems"]).stdout).contains("c has cluster.standby, but still votes")
+    );
 }
 
 /// `WARRENMQ_EARLIER_BIN` names the binary of an earlier release.
