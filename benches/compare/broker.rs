@@ -11,10 +11,15 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
+use crate::proxy::Proxy;
+use crate::target::Target;
+
 /// How long a broker may take to accept connections.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// Between two looks whether it does.
 const START_INTERVAL: Duration = Duration::from_millis(1);
+/// The pause between two checks of a new cluster's leaders. Each check starts a process.
+const BALANCE_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a broker may take to end.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Where the Debian package has what runs RabbitMQ without changing the user first.
@@ -24,6 +29,8 @@ const RABBIT_LIB: &str = "/usr/lib/rabbitmq";
 const CLUSTER_SECRET: &str = "warrenmq-compare-cluster-secret";
 /// Several nodes on one host cannot share the default ports.
 const NO_HTTP: &str = "management.tcp.listener = none\nprometheus.tcp.listener = none\n";
+/// Keeps glibc from returning the floor's large buffers to the kernel, which would cost page faults for every message.
+const FLOOR_TUNABLES: &str = "glibc.malloc.mmap_threshold=33554432:glibc.malloc.trim_threshold=1073741824";
 
 /// Which broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,7 +55,7 @@ pub(crate) struct Installed {
 pub(crate) struct Running {
     installed: Installed,
     directory: TempDir,
-    pub(crate) port: u16,
+    port: u16,
     config: String,
     child: Child,
     /// RabbitMQ's name server, our own, so that none stays behind. The first node of a cluster owns it.
@@ -58,6 +65,8 @@ pub(crate) struct Running {
     index: usize,
     /// The other nodes, if this is the first node of a cluster.
     others: Vec<Running>,
+    /// The proxy in front of this node's inter-node port.
+    _proxy: Option<Proxy>,
 }
 
 /// The ports that all nodes of a cluster know.
@@ -66,6 +75,8 @@ struct Ports {
     name_server: u16,
     /// The inter-node port of each node.
     nodes: Vec<u16>,
+    /// The port to which the other WarrenMQ nodes connect: the same, or that of a proxy.
+    advertised: Vec<u16>,
 }
 
 /// Brokers that are there, WarrenMQ first; and a line on each that is not.
@@ -120,19 +131,23 @@ impl Installed {
 
     /// Starts it under `parent` and waits until it accepts connections. `config` is for WarrenMQ alone.
     pub(crate) fn start(&self, parent: &Path, config: &str) -> io::Result<Running> {
-        self.start_cluster(parent, config, 1)
+        self.start_cluster(parent, &[config.to_owned()], Duration::ZERO)
     }
 
     /// Whether [`Self::start_cluster`] can start several nodes. LavinMQ would need etcd.
     pub(crate) fn can_cluster(&self) -> bool {
-        matches!(self.kind, Kind::Warren | Kind::Rabbit)
+        self.kind != Kind::Lavin
     }
 
-    /// Starts a cluster, and returns its first node, which owns the others.
-    pub(crate) fn start_cluster(&self, parent: &Path, config: &str, count: usize) -> io::Result<Running> {
-        let ports =
-            Ports { name_server: free_port()?, nodes: (0..count).map(|_| free_port()).collect::<Result<_, _>>()? };
-        let node = |index| -> io::Result<Running> {
+    /// Starts one node for each of `configs`, and returns the first node, which owns the others. The configurations and `round_trip`,
+    /// the delay between nodes, apply only to WarrenMQ.
+    pub(crate) fn start_cluster(&self, parent: &Path, configs: &[String], round_trip: Duration) -> io::Result<Running> {
+        let nodes: Vec<u16> = configs.iter().map(|_| free_port()).collect::<Result<_, _>>()?;
+        let proxy = |port: &u16| (!round_trip.is_zero()).then(|| Proxy::start(*port, round_trip)).transpose();
+        let mut proxies: Vec<Option<Proxy>> = nodes.iter().map(proxy).collect::<Result<_, _>>()?;
+        let advertised = proxies.iter().zip(&nodes).map(|(proxy, port)| proxy.as_ref().map_or(*port, |it| it.port));
+        let ports = Ports { name_server: free_port()?, advertised: advertised.collect(), nodes };
+        let mut node = |index: usize| -> io::Result<Running> {
             let directory = tempfile::Builder::new().prefix("warrenmq-compare-").tempdir_in(parent)?;
             let mut epmd = Command::new("epmd");
             epmd.args(["-address", "127.0.0.1", "-port", &ports.name_server.to_string()]).stdin(Stdio::null());
@@ -141,19 +156,21 @@ impl Installed {
                 port: free_port()?,
                 child: Command::new("true").spawn()?,
                 directory,
-                config: config.to_owned(),
+                config: configs[index].clone(),
                 name_server: (self.kind == Kind::Rabbit && index == 0).then(|| epmd.spawn()).transpose()?,
                 ports: ports.clone(),
                 index,
                 others: Vec::new(),
+                _proxy: proxies[index].take(),
             };
             running.launch()?;
             Ok(running)
         };
         let mut first = node(0)?;
-        first.others = (1..count).map(node).collect::<Result<_, _>>()?;
+        first.others = (1..configs.len()).map(node).collect::<Result<_, _>>()?;
         first.others.iter_mut().try_for_each(Running::wait_until_ready)?;
         first.wait_until_ready()?;
+        first.wait_until_balanced()?;
         Ok(first)
     }
 }
@@ -164,21 +181,24 @@ impl Running {
         self.directory.path()
     }
 
-    pub(crate) fn kind(&self) -> Kind {
-        self.installed.kind
-    }
-
     /// The process that does the work.
-    pub(crate) fn pid(&self) -> u32 {
+    fn pid(&self) -> u32 {
         match self.installed.kind {
             Kind::Rabbit => descendant(self.child.id(), "beam.smp").unwrap_or(self.child.id()),
             Kind::Warren | Kind::Lavin | Kind::Floor => self.child.id(),
         }
     }
 
-    /// The processes of all nodes, separated by commas.
-    pub(crate) fn pids(&self) -> String {
-        std::iter::once(self).chain(&self.others).map(|node| node.pid().to_string()).collect::<Vec<_>>().join(",")
+    /// The current addresses and processes of all nodes.
+    pub(crate) fn target(&self) -> Target {
+        let nodes = std::iter::once(self).chain(&self.others);
+        Target {
+            name: self.installed.name.to_owned(),
+            kind: self.installed.kind,
+            nodes: nodes.map(|node| (format!("127.0.0.1:{}", node.port), node.pid())).collect(),
+            inter_node_ports: self.ports.nodes.clone(),
+            spread_from: None,
+        }
     }
 
     /// Starts the process, without waiting.
@@ -198,7 +218,8 @@ impl Running {
                     let (secret, own) = (dir.join("secret"), nodes[self.index]);
                     fs::write(&secret, CLUSTER_SECRET)?;
                     text += &format!("cluster.listen = 127.0.0.1:{own}\ncluster.secret_file = {}\n", secret.display());
-                    let peers: Vec<String> = nodes.iter().map(|port| format!("n{port}=127.0.0.1:{port}")).collect();
+                    let peers = nodes.iter().zip(&self.ports.advertised);
+                    let peers: Vec<String> = peers.map(|(name, port)| format!("n{name}=127.0.0.1:{port}")).collect();
                     command.args(["--node-name", &format!("n{own}"), "--peers", &peers.join(",")]);
                 }
                 fs::write(config, text)?;
@@ -237,7 +258,11 @@ impl Running {
                 command.arg("--data-dir").arg(dir.join("data")).args(["--bind", "127.0.0.1", "--amqp-port", &port]);
                 command.args(["--http-port", &free_port()?.to_string()]);
             }
-            Kind::Floor => _ = command.args(["--serve-floor", &port, "--dir"]).arg(dir),
+            Kind::Floor => {
+                command.env("GLIBC_TUNABLES", FLOOR_TUNABLES).args(["--serve-floor", &port, "--dir"]).arg(dir);
+                command.args(["--floor-index", &self.index.to_string()]);
+                command.args(nodes.iter().map(|port| format!("--floor-node={port}")));
+            }
         }
         self.child = command.spawn()?;
         Ok(())
@@ -256,6 +281,28 @@ impl Running {
             std::thread::sleep(START_INTERVAL);
         }
         Ok(())
+    }
+
+    /// Waits until all WarrenMQ nodes lead equal shares of the shards. A queue then stays with the node that declares it.
+    pub(crate) fn wait_until_balanced(&self) -> io::Result<()> {
+        if self.installed.kind != Kind::Warren || self.others.is_empty() {
+            return Ok(());
+        }
+        let deadline = Instant::now() + START_TIMEOUT;
+        let mut status = Command::new(&self.installed.binary);
+        status.args(["ctl", "--data-dir"]).arg(self.directory().join("data"));
+        status.args(["cluster_status", "--formatter", "json"]);
+        while Instant::now() < deadline {
+            let json: serde_json::Value = serde_json::from_slice(&status.output()?.stdout).unwrap_or_default();
+            let nodes = json["nodes"].as_array().into_iter().flatten().filter(|node| node["is_complete"] == true);
+            let led: Vec<u64> = nodes.filter_map(|node| node["durable_shards_led"].as_u64()).collect();
+            let most = led.iter().copied().max().unwrap_or(0);
+            if led.len() == self.ports.nodes.len() && led.iter().all(|count| *count > 0 && count + 1 >= most) {
+                return Ok(());
+            }
+            std::thread::sleep(BALANCE_INTERVAL);
+        }
+        Err(io::Error::other(format!("the shard leaders were not balanced\n{}", self.log_tail())))
     }
 
     /// Ends it as a power failure would: at once, without a word.

@@ -1,16 +1,18 @@
 //! What workloads are given: sizes, the load tool, and the machine itself as a measure.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{ChildStderr, Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::broker::{Kind, Running};
+use crate::broker::Kind;
+use crate::network::Delays;
+use crate::target::Target;
 
 /// Writes of one bare measurement of the disk.
 const BARE_SYNCS: usize = 200;
@@ -30,6 +32,7 @@ pub(crate) struct Sizes {
     pub(crate) tail_seconds: u64,
     /// Type of RabbitMQ's durable queues.
     pub(crate) rabbit_queue_type: String,
+    pub(crate) delays: Delays,
 }
 
 /// One figure of a workload.
@@ -59,7 +62,7 @@ pub(crate) struct Context {
 
 impl Context {
     /// The load tool with these arguments, against this broker.
-    pub(crate) fn tool(&self, broker: &Running, arguments: &[String]) -> Command {
+    pub(crate) fn tool(&self, broker: &Target, arguments: &[String]) -> Command {
         let line = format!("warrenmq perf {}", arguments.join(" "));
         let mut commands = self.commands.borrow_mut();
         if !commands.contains(&line) {
@@ -67,16 +70,32 @@ impl Context {
         }
         let mut command = Command::new(&self.tool);
         command.arg("perf").args(arguments);
-        command.args(["--json", "--uri", &format!("127.0.0.1:{}", broker.port), "--connect-timeout", "60"]);
+        command.args(["--json", "--uri", &broker.uris(), "--connect-timeout", "60"]);
         command.stdin(Stdio::null()).stdout(Stdio::piped());
         command
     }
 
-    /// Runs the load tool and answers its JSON.
-    pub(crate) fn perf(&self, broker: &Running, arguments: &str) -> io::Result<Value> {
+    /// Runs the load generator and returns its JSON result.
+    pub(crate) fn perf(&self, broker: &Target, arguments: &str) -> io::Result<Value> {
+        self.perf_while(broker, arguments, 0.0, |_| ())
+    }
+
+    /// Like [`Self::perf`], and calls `meanwhile` with the pipe that gets a progress line every `interval` seconds.
+    pub(crate) fn perf_while(
+        &self,
+        broker: &Target,
+        arguments: &str,
+        interval: f64,
+        meanwhile: impl FnOnce(&mut ChildStderr),
+    ) -> io::Result<Value> {
         let arguments: Vec<String> = arguments.split_ascii_whitespace().map(str::to_owned).collect();
         let mut command = self.tool(broker, &arguments);
-        let output = command.args(["-i", "0", "--server-pid", &broker.pids()]).output()?;
+        command.args(["-i", &interval.to_string(), "--server-pid", &broker.pids()]);
+        let mut child = command.stderr(Stdio::piped()).spawn()?;
+        if let Some(progress) = &mut child.stderr {
+            meanwhile(progress);
+        }
+        let output = child.wait_with_output()?;
         let json: Value = serde_json::from_slice(&output.stdout).map_err(|_| {
             io::Error::other(format!(
                 "perf {}: {}",
@@ -92,8 +111,8 @@ impl Context {
     }
 
     /// Options for durable queues of this broker.
-    pub(crate) fn durable(&self, broker: &Running) -> String {
-        match broker.kind() {
+    pub(crate) fn durable(&self, broker: &Target) -> String {
+        match broker.kind {
             Kind::Rabbit => format!("--durable --queue-type {}", self.sizes.rabbit_queue_type),
             Kind::Warren | Kind::Lavin | Kind::Floor => "--durable".to_owned(),
         }
@@ -103,6 +122,15 @@ impl Context {
 /// A number in the tool's JSON, by the path to it.
 pub(crate) fn number(json: &Value, path: &str) -> io::Result<f64> {
     json.pointer(path).and_then(Value::as_f64).ok_or_else(|| io::Error::other(format!("no {path} in the result")))
+}
+
+/// The median, or NaN if there are no values.
+pub(crate) fn median(mut values: Vec<f64>) -> f64 {
+    values.sort_by(f64::total_cmp);
+    match values.len() {
+        0 => f64::NAN,
+        count => values[(count - 1) / 2].midpoint(values[count / 2]),
+    }
 }
 
 /// Times, in microseconds, of overwriting `bytes` of a zeroed file and `fdatasync`, one begun per `pace`: what a confirm of one message costs at
@@ -119,8 +147,7 @@ pub(crate) fn bare_sync_us_while(
     pace: Duration,
     goes_on: impl Fn(usize) -> bool,
 ) -> io::Result<Vec<f64>> {
-    let path = directory.join("bare-sync");
-    let file = File::options().create(true).truncate(true).write(true).open(&path)?;
+    let file = tempfile::tempfile_in(directory)?;
     file.write_all_at(&vec![0; bytes * BARE_SYNCS], 0)?;
     file.sync_all()?;
     let data = vec![0x5A; bytes];
@@ -135,7 +162,6 @@ pub(crate) fn bare_sync_us_while(
         times.extend(starts.map(|start| (finished - start).as_secs_f64() * 1e6));
         std::thread::sleep(pace.saturating_sub(began.elapsed()));
     }
-    fs::remove_file(path)?;
     Ok(times)
 }
 

@@ -5,19 +5,27 @@
 
 mod broker;
 mod context;
+mod counters;
+mod everyday;
 mod floor;
+mod network;
+mod profile;
+mod proxy;
 mod table;
+mod target;
 mod workloads;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::Parser;
 
-use broker::{Installed, Kind, Running};
+use broker::{Installed, Kind};
 use context::{Context, Sizes};
 use table::Results;
-use workloads::{Run, WORKLOADS};
+use target::Target;
+use workloads::{Run, Workload};
 
 /// Compares brokers under the same load.
 #[derive(Debug, Parser)]
@@ -31,15 +39,26 @@ struct Options {
     /// Another WarrenMQ binary to compare with, such as the previous release
     #[arg(long)]
     baseline: Option<PathBuf>,
-    /// Nodes of each broker in the runs under load. Clients connect to the first node
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=7))]
-    nodes: u8,
+    /// Cluster sizes for the runs under load, such as 3,1. Each size gets a table
+    #[arg(long, value_delimiter = ',', default_value = "1", value_parser = clap::value_parser!(u8).range(1..=7))]
+    nodes: Vec<u8>,
+    /// A broker that is already running on this host, leader first. It takes part in the table of its size
+    #[arg(long, value_name = "NAME=HOST:PORT@PID,...")]
+    running: Vec<Target>,
+    #[command(flatten)]
+    delays: network::Delays,
     /// Seconds of the workload `tail`; 600 for the full length
     #[arg(long, default_value_t = 20)]
     tail_seconds: u64,
     /// Runs the floor on this port
     #[arg(long, hide = true, requires = "dir")]
     serve_floor: Option<u16>,
+    /// The inter-node ports of the floor, leader first
+    #[arg(long, hide = true)]
+    floor_node: Vec<u16>,
+    /// The position of this process among them
+    #[arg(long, hide = true, default_value_t = 0)]
+    floor_index: usize,
     /// Seconds of each run under load
     #[arg(long, default_value_t = 2.0)]
     seconds: f64,
@@ -72,7 +91,10 @@ struct Options {
 fn main() -> ExitCode {
     let options = Options::parse();
     if let (Some(port), Some(directory)) = (options.serve_floor, &options.dir) {
-        eprintln!("the floor has stopped: {:?}", floor::serve(port, directory));
+        eprintln!(
+            "the floor has stopped: {:?}",
+            floor::serve(port, directory, &options.floor_node, options.floor_index)
+        );
         return ExitCode::FAILURE;
     }
     let Some(binary) = warrenmq() else {
@@ -83,17 +105,19 @@ fn main() -> ExitCode {
     };
     let parent = options.dir.clone().unwrap_or_else(std::env::temp_dir);
     let (mut brokers, missing) = broker::find(&binary, options.baseline.as_deref());
-    brokers.retain(|broker| options.nodes == 1 || broker.can_cluster());
     brokers.retain(|broker| wanted(&options.brokers, broker.name));
     table::machine(&parent);
     for broker in &brokers {
         println!("broker: {}, {}", broker.name, broker.version);
     }
-    for line in &missing {
-        println!("not there: {line}");
+    for broker in &options.running {
+        println!("broker: {}, already running on {} node(s)", broker.name, broker.nodes.len());
     }
-    let chosen: Vec<_> = WORKLOADS.iter().filter(|(name, ..)| wanted(&options.names, name)).collect();
-    for (name, about, _) in &chosen {
+    for line in &missing {
+        println!("not found: {line}");
+    }
+    let chosen: Vec<_> = workloads::all().filter(|workload| wanted(&options.names, &workload.name)).collect();
+    for Workload { name, about, .. } in &chosen {
         println!("workload: {name}: {about}");
     }
     if options.list {
@@ -107,34 +131,14 @@ fn main() -> ExitCode {
         space: options.space,
         tail_seconds: options.tail_seconds,
         rabbit_queue_type: options.rabbit_queue_type,
+        delays: options.delays,
     };
     let context = Context { tool: binary, parent, sizes, commands: Default::default() };
     let mut all = Vec::new();
-    let mut running: Vec<Result<Running, String>> = Vec::new();
-    for (name, _, run) in chosen {
-        eprintln!("{name} ...");
-        let rounds = match run {
-            Run::Steady(work) | Run::WithFloor(work) => {
-                if running.is_empty() {
-                    let start = |broker: &Installed| broker.start_cluster(&context.parent, "", options.nodes.into());
-                    running.extend(brokers.iter().map(|broker| start(broker).map_err(|error| error.to_string())));
-                }
-                in_turns(&context, &running, *work, matches!(run, Run::WithFloor(_)))
-            }
-            Run::Whole(work) => {
-                // Brokers that are there would take their share of the machine.
-                running.clear();
-                let once = |broker: &Installed| match broker.kind {
-                    Kind::Floor if *name != "tail" => Vec::new(),
-                    _ => vec![work(&context, broker).map_err(|error| error.to_string())],
-                };
-                brokers.iter().map(once).collect()
-            }
-        };
-        all.push(Results { name, rounds });
+    for nodes in options.nodes {
+        all.extend(run_shared(&context, &brokers, &options.running, nodes.into(), &chosen));
     }
-    drop(running);
-    table::table(&brokers, &all);
+    all.extend(run_whole(&context, &brokers, &chosen));
     println!("\ncommands, each with --uri, --server-pid and --json:");
     for command in context.commands.borrow().iter() {
         println!("  {command}");
@@ -143,24 +147,64 @@ fn main() -> ExitCode {
     if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
-/// A B A B: what disturbs the machine for a while disturbs all.
-fn in_turns(
+/// Runs the workloads that share brokers of one size, and prints their table. The rounds are interleaved, so that other load on the
+/// machine affects all brokers alike.
+fn run_shared(
     context: &Context,
-    running: &[Result<Running, String>],
-    work: workloads::Steady,
-    with_floor: bool,
-) -> Vec<Vec<Result<context::Figures, String>>> {
-    let mut rounds: Vec<Vec<_>> = running.iter().map(|_| Vec::new()).collect();
-    for _ in 0..context.sizes.rounds {
-        for (broker, results) in running.iter().zip(&mut rounds) {
-            results.push(match broker {
-                Ok(broker) if broker.kind() == Kind::Floor && !with_floor => continue,
-                Ok(broker) => work(context, broker).map_err(|error| error.to_string()),
-                Err(error) => Err(error.clone()),
-            });
-        }
+    installed: &[Installed],
+    running: &[Target],
+    nodes: usize,
+    chosen: &[Workload],
+) -> Vec<Results> {
+    let chosen: Vec<_> = chosen.iter().filter(|workload| workload.run.suits(nodes)).collect();
+    if chosen.is_empty() {
+        return Vec::new();
     }
-    rounds
+    let start = |broker: &Installed| broker.start_cluster(&context.parent, &vec![String::new(); nodes], Duration::ZERO);
+    let installed = installed.iter().filter(|broker| nodes == 1 || broker.can_cluster());
+    let started: Vec<_> = installed.map(|broker| (broker.name, start(broker))).collect();
+    let own = started.iter().map(|(name, broker)| (*name, broker.as_ref().map(|broker| broker.target())));
+    let running = running.iter().filter(|broker| broker.nodes.len() == nodes);
+    let (names, brokers): (Vec<_>, Vec<_>) = own.chain(running.map(|it| (it.name.as_str(), Ok(it.clone())))).unzip();
+    let mut all = Vec::new();
+    for Workload { name, run, .. } in chosen {
+        eprintln!("{name} on {nodes} node(s) ...");
+        let mut rounds = vec![Vec::new(); brokers.len()];
+        for _ in 0..context.sizes.rounds {
+            // A node whose disk stalled in the previous run has transferred its leaderships.
+            for ((_, broker), results) in started.iter().zip(&mut rounds) {
+                let error = broker.as_ref().ok().and_then(|broker| broker.wait_until_balanced().err());
+                results.extend(error.map(|error| Err(error.to_string())));
+            }
+            for (broker, results) in brokers.iter().zip(&mut rounds) {
+                results.extend(match broker {
+                    Ok(broker) => run.round(context, broker).map(|result| result.map_err(|error| error.to_string())),
+                    Err(error) => Some(Err(error.to_string())),
+                });
+            }
+        }
+        all.push(Results { name: name.clone(), rounds });
+    }
+    table::table(&format!("{nodes} node(s)"), &names, &all);
+    all
+}
+
+/// Runs the workloads that start their own brokers, and prints their table.
+fn run_whole(context: &Context, brokers: &[Installed], chosen: &[Workload]) -> Vec<Results> {
+    let mut all = Vec::new();
+    for Workload { name, run, .. } in chosen {
+        let Run::Whole(work) = run else { continue };
+        eprintln!("{name} ...");
+        let once = |broker: &Installed| match broker.kind {
+            Kind::Floor if name != "tail" => Vec::new(),
+            _ => vec![work(context, broker).map_err(|error| error.to_string())],
+        };
+        all.push(Results { name: name.clone(), rounds: brokers.iter().map(once).collect() });
+    }
+    if !all.is_empty() {
+        table::table("New brokers for each workload", &brokers.iter().map(|it| it.name).collect::<Vec<_>>(), &all);
+    }
+    all
 }
 
 fn wanted(names: &[String], name: &str) -> bool {

@@ -3,12 +3,11 @@
 use std::fs;
 use std::path::Path;
 
-use crate::broker::Installed;
-use crate::context::Figures;
+use crate::context::{self, Figures};
 
 /// All rounds of one workload: per broker, the figures of each round, or what went wrong.
 pub(crate) struct Results {
-    pub(crate) name: &'static str,
+    pub(crate) name: String,
     pub(crate) rounds: Vec<Vec<Result<Figures, String>>>,
 }
 
@@ -38,15 +37,14 @@ fn file_system(directory: &Path) -> String {
 }
 
 /// Prints a row per figure: the median of each broker, and each peer's share of the first broker's.
-pub(crate) fn table(brokers: &[Installed], all: &[Results]) {
-    let names: Vec<&str> = brokers.iter().map(|broker| broker.name).collect();
+pub(crate) fn table(title: &str, names: &[&str], all: &[Results]) {
     let mut head = format!("| workload | figure | {}", names.join(" | "));
     let mut rule = format!("|---|---|{}", "---:|".repeat(names.len()));
     for peer in names.iter().skip(1) {
         head += &format!(" | {} / {peer}", names[0]);
         rule += "---:|";
     }
-    println!("\n{head} |\n{rule}");
+    println!("\n{title}\n\n{head} |\n{rule}");
     for results in all {
         let mut figures: Vec<&str> = Vec::new();
         for figure in results.rounds.iter().flatten().flatten().flatten() {
@@ -79,15 +77,14 @@ pub(crate) fn table(brokers: &[Installed], all: &[Results]) {
 
 fn median(rounds: &[Result<Figures, String>], name: &str) -> Option<f64> {
     let of_round = |figures: &Figures| figures.iter().find(|figure| figure.name == name).map(|figure| figure.value);
-    let mut values: Vec<f64> = rounds.iter().filter_map(|round| of_round(round.as_ref().ok()?)).collect();
-    values.sort_by(f64::total_cmp);
-    match values.len() {
-        0 => None,
-        count if count % 2 == 1 => Some(values[count / 2]),
-        count => Some((values[count / 2 - 1] + values[count / 2]) / 2.0),
-    }
+    let values = rounds.iter().filter_map(|round| of_round(round.as_ref().ok()?));
+    Some(context::median(values.filter(|value| value.is_finite()).collect())).filter(|median| !median.is_nan())
 }
 
 fn shown(value: f64) -> String {
-    if value.abs() >= 100.0 { format!("{value:.0}") } else { format!("{value:.2}") }
+    match value.abs() {
+        100.0.. => format!("{value:.0}"),
+        0.1.. => format!("{value:.2}"),
+        _ => format!("{value:.4}"),
+    }
 }

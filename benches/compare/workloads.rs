@@ -5,8 +5,11 @@ use std::process::{Child, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use crate::broker::{Installed, Kind, Running};
+use crate::broker::{Installed, Kind};
 use crate::context::{Context, Figures, bare_sync_us, bare_sync_us_while, disk_bytes, figure, number, peak_disk_bytes};
+use crate::everyday::{self, Load, ROWS};
+use crate::target::Target;
+use crate::{network, profile};
 
 /// Bytes of a body in the workloads about the disk.
 const BODY_BYTES: usize = 1024;
@@ -20,22 +23,76 @@ const FIRST_DELIVERY_TIMEOUT: Duration = Duration::from_secs(120);
 const STEADY: &str = "-c 1000 -f persistent -q 1000 -A 100";
 
 /// A workload on a running broker.
-pub(crate) type Steady = fn(&Context, &Running) -> io::Result<Figures>;
+pub(crate) type Steady = fn(&Context, &Target) -> io::Result<Figures>;
 /// A workload that starts its broker.
 pub(crate) type Whole = fn(&Context, &Installed) -> io::Result<Figures>;
 
+/// A measurement of an everyday load.
+type View = fn(&Context, &Target, Load) -> io::Result<Figures>;
+
 /// How a workload is run.
+#[derive(Clone, Copy)]
 pub(crate) enum Run {
-    /// In turns, several rounds, on brokers that stay.
+    /// In interleaved rounds, on brokers that keep running.
     Steady(Steady),
     /// Like `Steady`, and the floor takes part.
     WithFloor(Steady),
+    /// Like `WithFloor`, on clusters of at least this size.
+    Everyday(View, Load, usize),
     /// Once for each broker.
     Whole(Whole),
 }
 
-/// All workloads: name, what it is, how it is run.
-pub(crate) const WORKLOADS: &[(&str, &str, Run)] = &[
+impl Run {
+    /// Runs one round. Returns `None` if the workload does not apply to this running broker.
+    pub(crate) fn round(self, context: &Context, broker: &Target) -> Option<io::Result<Figures>> {
+        match self {
+            Self::Steady(_) | Self::Everyday(_, Load::Early(_), _) if broker.kind == Kind::Floor => None,
+            Self::Steady(work) | Self::WithFloor(work) => Some(work(context, broker)),
+            Self::Everyday(view, load, _) => Some(view(context, broker, load)),
+            Self::Whole(_) => None,
+        }
+    }
+
+    /// Whether the workload runs on shared brokers with this many nodes.
+    pub(crate) fn suits(self, nodes: usize) -> bool {
+        match self {
+            Self::Steady(_) | Self::WithFloor(_) => true,
+            Self::Everyday(.., least) => nodes >= least,
+            Self::Whole(_) => false,
+        }
+    }
+}
+
+pub(crate) struct Workload {
+    pub(crate) name: String,
+    pub(crate) about: String,
+    pub(crate) run: Run,
+}
+
+/// Each view of each everyday load, and then the other workloads.
+pub(crate) fn all() -> impl Iterator<Item = Workload> {
+    let everyday = VIEWS.iter().flat_map(|&(prefix, suffix, view, nodes)| {
+        ROWS.iter().map(move |&(name, about, load)| Workload {
+            name: format!("{prefix}-{name}"),
+            about: format!("{about}{suffix}"),
+            run: Run::Everyday(view, load, nodes),
+        })
+    });
+    everyday.chain(OTHERS.iter().map(|&(name, about, run)| Workload { name: name.into(), about: about.into(), run }))
+}
+
+/// The prefix of the name, the suffix of the description, the measurement, and the smallest cluster.
+const VIEWS: &[(&str, &str, View, usize)] = &[
+    ("everyday", "", everyday::on_leader, 1),
+    ("balanced", "; clients on all nodes", everyday::balanced, 2),
+    ("profile-leader", "; kernel events and threads", profile::on_leader, 1),
+    ("profile-spread", "; kernel events and threads, clients on all nodes", profile::balanced, 2),
+];
+
+/// The name, the description, and how the workload is run.
+const OTHERS: &[(&str, &str, Run)] = &[
+    ("disk-limit", "4 MiB persistent, relative to what the disk can sync", Run::WithFloor(everyday::disk_limit)),
     ("durable", "1 KiB persistent, 1,000 confirms open, ack of every 100", Run::Steady(durable)),
     (
         "one-in-flight",
@@ -47,41 +104,6 @@ pub(crate) const WORKLOADS: &[(&str, &str, Run)] = &[
         "1 KiB persistent, 1,000 a second, each acknowledged, against a bare fdatasync at that pace",
         Run::Steady(|c, b| latency(c, b, "-r 1000 -c 1000 -A 1", Duration::from_millis(1))),
     ),
-    ("everyday-batched", "the load of `durable`", Run::WithFloor(|c, b| everyday(c, b, &format!("-s 1024 {STEADY}")))),
-    (
-        "everyday-single-acks",
-        "100 confirms in flight, individual acknowledgements",
-        Run::WithFloor(|c, b| everyday(c, b, "-f persistent -s 1024 -c 100 -q 250")),
-    ),
-    (
-        "everyday-one-confirm",
-        "one confirm in flight",
-        Run::WithFloor(|c, b| everyday(c, b, "-f persistent -s 1024 -c 1 -q 10")),
-    ),
-    (
-        "everyday-50-publishers",
-        "50 publishers with one confirm in flight each",
-        Run::WithFloor(|c, b| everyday(c, b, "-f persistent -s 1024 -c 1 -x 50 -y 10 -q 10")),
-    ),
-    (
-        "everyday-prefetch-1",
-        "eight consumers with prefetch 1",
-        Run::WithFloor(|c, b| everyday(c, b, "-f persistent -s 1024 -c 10 -y 8 -q 1 -r 20000")),
-    ),
-    (
-        "everyday-200-queues",
-        "200 queues with 20 messages per second each",
-        Run::WithFloor(|c, b| everyday(c, b, "-f persistent -s 1024 -c 1 -q 10 --queues 200 -r 20")),
-    ),
-    (
-        "everyday-no-confirm",
-        "1,000 messages per second without confirms",
-        Run::WithFloor(|c, b| everyday(c, b, "-s 1024 -r 1000 -q 10")),
-    ),
-    ("everyday-no-confirm-early", "the same with delivery before the sync", Run::Steady(early)),
-    ("everyday-rpc", "16 B, one request in flight, direct reply-to", Run::WithFloor(rpc)),
-    ("everyday-64-KiB", "64 KiB persistent", Run::Steady(|c, b| everyday(c, b, "-f persistent -s 65536 -c 50 -q 50"))),
-    ("everyday-4-MiB", "4 MiB persistent", Run::Steady(|c, b| everyday(c, b, "-f persistent -s 4194304 -c 4 -q 4"))),
     (
         "queues-100",
         "100 durable queues, 1 KiB persistent, 100 confirms open, ack of every 10",
@@ -101,11 +123,17 @@ pub(crate) const WORKLOADS: &[(&str, &str, Run)] = &[
         Run::Whole(slow_sync),
     ),
     ("slow-paced", "1,000 messages per second, while every fdatasync takes 2 ms longer", Run::Whole(slow_paced)),
+    (
+        "network-confirm",
+        "one confirm in flight on three nodes with network and disk delays",
+        Run::Whole(network::confirm),
+    ),
+    ("network-batched", "batched throughput on three nodes with a long round trip", Run::Whole(network::batched)),
     ("tail", "1,000 messages per second for a long time, beside a bare fdatasync", Run::Whole(tail)),
     ("space", "one message stays unacknowledged while others pass", Run::Whole(space)),
 ];
 
-fn durable(context: &Context, broker: &Running) -> io::Result<Figures> {
+fn durable(context: &Context, broker: &Target) -> io::Result<Figures> {
     let seconds = context.sizes.seconds;
     let durable = context.durable(broker);
     let json = context.perf(broker, &format!("-z {seconds} -s {BODY_BYTES} {STEADY} {durable}"))?;
@@ -117,12 +145,12 @@ fn durable(context: &Context, broker: &Running) -> io::Result<Figures> {
     ])
 }
 
-fn latency(context: &Context, broker: &Running, load: &str, pace: Duration) -> io::Result<Figures> {
+fn latency(context: &Context, broker: &Target, load: &str, pace: Duration) -> io::Result<Figures> {
     // Before and after: a disk that others use, too, is not the same from second to second.
-    let mut bare = bare_sync_us(broker.directory(), BODY_BYTES, pace)?;
+    let mut bare = bare_sync_us(&context.parent, BODY_BYTES, pace)?;
     let (seconds, durable) = (context.sizes.seconds, context.durable(broker));
     let json = context.perf(broker, &format!("-z {seconds} -s {BODY_BYTES} {load} -f persistent -q 1000 {durable}"))?;
-    bare.extend(bare_sync_us(broker.directory(), BODY_BYTES, pace)?);
+    bare.extend(bare_sync_us(&context.parent, BODY_BYTES, pace)?);
     bare.sort_by(f64::total_cmp);
     let (bare_p50, bare_p99) = (bare[bare.len() / 2], bare[bare.len() * 99 / 100]);
     let (p50, p99) = (number(&json, "/confirm_us/p50")?, number(&json, "/confirm_us/p99")?);
@@ -137,25 +165,8 @@ fn latency(context: &Context, broker: &Running, load: &str, pace: Duration) -> i
     ])
 }
 
-/// A load on durable queues that does not batch, as most applications produce it.
-fn everyday(context: &Context, broker: &Running, load: &str) -> io::Result<Figures> {
-    let json = context.perf(broker, &format!("-z {} {load} {}", context.sizes.seconds, context.durable(broker)))?;
-    Ok(vec![
-        figure("messages per CPU second", number(&json, "/server/messages_per_cpu_s")?),
-        figure("messages per second", number(&json, "/receive_rate")?),
-        figure("delivery p50, µs", number(&json, "/latency_us/p50")?),
-        figure("delivery p99, µs", number(&json, "/latency_us/p99")?),
-    ])
-}
-
-/// The peers deliver before they sync in any case.
-fn early(context: &Context, broker: &Running) -> io::Result<Figures> {
-    let argument = if broker.kind() == Kind::Warren { "--queue-args x-deliver-before-sync=true" } else { "" };
-    everyday(context, broker, &format!("-s 1024 -r 1000 -q 10 {argument}"))
-}
-
-fn amqp10(context: &Context, broker: &Running) -> io::Result<Figures> {
-    if broker.kind() == Kind::Lavin {
+fn amqp10(context: &Context, broker: &Target) -> io::Result<Figures> {
+    if broker.kind == Kind::Lavin {
         return Ok(Vec::new());
     }
     let load = format!("-z {} -s {BODY_BYTES} {STEADY} {}", context.sizes.seconds, context.durable(broker));
@@ -164,7 +175,7 @@ fn amqp10(context: &Context, broker: &Running) -> io::Result<Figures> {
     Ok(vec![figure("messages per CPU second", amqp10), figure("relative to AMQP 0-9-1", amqp10 / amqp091)])
 }
 
-fn hundred_queues(context: &Context, broker: &Running) -> io::Result<Figures> {
+fn hundred_queues(context: &Context, broker: &Target) -> io::Result<Figures> {
     let (seconds, durable) = (context.sizes.seconds, context.durable(broker));
     let load = format!("-z {seconds} --queues 100 -s {BODY_BYTES} -c 100 -f persistent -q 100 -A 10 {durable}");
     let json = context.perf(broker, &load)?;
@@ -174,7 +185,7 @@ fn hundred_queues(context: &Context, broker: &Running) -> io::Result<Figures> {
     ])
 }
 
-fn transient(context: &Context, broker: &Running, size: usize) -> io::Result<Figures> {
+fn transient(context: &Context, broker: &Target, size: usize) -> io::Result<Figures> {
     let seconds = context.sizes.seconds;
     let json = context.perf(broker, &format!("-z {seconds} -s {size} --autoack --drain-timeout 30"))?;
     Ok(vec![
@@ -183,7 +194,7 @@ fn transient(context: &Context, broker: &Running, size: usize) -> io::Result<Fig
     ])
 }
 
-fn fanout(context: &Context, broker: &Running) -> io::Result<Figures> {
+fn fanout(context: &Context, broker: &Target) -> io::Result<Figures> {
     let seconds = context.sizes.seconds;
     let json =
         context.perf(broker, &format!("-z {seconds} --fanout --queues 600 --autoack -c 100 --drain-timeout 30"))?;
@@ -193,17 +204,7 @@ fn fanout(context: &Context, broker: &Running) -> io::Result<Figures> {
     ])
 }
 
-fn rpc(context: &Context, broker: &Running) -> io::Result<Figures> {
-    let json = context.perf(broker, &format!("rpc -z {}", context.sizes.seconds))?;
-    Ok(vec![
-        figure("calls per CPU second", number(&json, "/server/messages_per_cpu_s")?),
-        figure("answer p50, µs", number(&json, "/latency_us/p50")?),
-        figure("answer p99, µs", number(&json, "/latency_us/p99")?),
-        figure("calls per second", number(&json, "/rate")?),
-    ])
-}
-
-fn connections(context: &Context, broker: &Running) -> io::Result<Figures> {
+fn connections(context: &Context, broker: &Target) -> io::Result<Figures> {
     let json = context.perf(broker, &format!("churn -x 4 -z {}", context.sizes.seconds))?;
     Ok(vec![
         figure("connections per CPU second", number(&json, "/server/messages_per_cpu_s")?),
@@ -215,7 +216,7 @@ fn idle(context: &Context, installed: &Installed) -> io::Result<Figures> {
     let began = Instant::now();
     let broker = installed.start(&context.parent, "")?;
     let start_s = began.elapsed().as_secs_f64();
-    let json = context.perf(&broker, "idle --connections 5000 -z 1")?;
+    let json = context.perf(&broker.target(), "idle --connections 5000 -z 1")?;
     Ok(vec![
         figure("start to first accepted connection, s", start_s),
         figure("memory then, MiB", number(&json, "/server/rss_before_bytes")? / f64::from(1 << 20)),
@@ -225,17 +226,17 @@ fn idle(context: &Context, installed: &Installed) -> io::Result<Figures> {
 
 fn backlog(context: &Context, installed: &Installed) -> io::Result<Figures> {
     let mut broker = installed.start(&context.parent, SMALL_BUDGET)?;
-    let (messages, durable) = (context.sizes.backlog, context.durable(&broker));
+    let (messages, durable) = (context.sizes.backlog, context.durable(&broker.target()));
     let load = format!("-u q -y 0 -C {messages} -s {BODY_BYTES} -c 1000 -f persistent --run-id 1 {durable}");
-    let filled = context.perf(&broker, &load)?;
+    let filled = context.perf(&broker.target(), &load)?;
     broker.kill();
     let began = Instant::now();
     broker.launch()?;
-    first_delivery(context, &broker, began)?;
+    first_delivery(context, &broker.target(), began)?;
     let first_s = began.elapsed().as_secs_f64();
     let rest = messages - 1;
-    let drained =
-        context.perf(&broker, &format!("-x 0 -u q -p -q 1000 -A 100 -D {rest} --run-id 1 --drain-timeout 30"))?;
+    let drained = context
+        .perf(&broker.target(), &format!("-x 0 -u q -p -q 1000 -A 100 -D {rest} --run-id 1 --drain-timeout 30"))?;
     let distinct = number(&drained, "/distinct")?;
     if distinct != rest as f64 {
         return Err(io::Error::other(format!("of {messages} confirmed messages {} came back", distinct + 1.0)));
@@ -253,7 +254,7 @@ fn backlog(context: &Context, installed: &Installed) -> io::Result<Figures> {
 }
 
 /// Waits until a message was delivered and acknowledged. While a broker recovers, it may listen and yet refuse.
-fn first_delivery(context: &Context, broker: &Running, began: Instant) -> io::Result<()> {
+fn first_delivery(context: &Context, broker: &Target, began: Instant) -> io::Result<()> {
     loop {
         match context.perf(broker, "-x 0 -u q -p -q 1 -D 1 --run-id 1") {
             Ok(json) if number(&json, "/received")? == 1.0 => return Ok(()),
@@ -268,12 +269,12 @@ fn queues(context: &Context, installed: &Installed) -> io::Result<Figures> {
     let mut broker = installed.start(&context.parent, "")?;
     let count = context.sizes.queues;
     // One replicated group per queue is not what anybody does with so many: classic queues, on RabbitMQ.
-    let declared = context.perf(&broker, &format!("queue-churn --queues {count} -x 10 --durable --keep"))?;
+    let declared = context.perf(&broker.target(), &format!("queue-churn --queues {count} -x 10 --durable --keep"))?;
     broker.kill();
     let began = Instant::now();
     broker.launch()?;
     loop {
-        match context.perf(&broker, "queue-churn --queues 1 --durable --keep") {
+        match context.perf(&broker.target(), "queue-churn --queues 1 --durable --keep") {
             Ok(_) => break,
             Err(error) if began.elapsed() > FIRST_DELIVERY_TIMEOUT => return Err(error),
             Err(_) => std::thread::sleep(Duration::from_millis(20)),
@@ -304,9 +305,9 @@ fn slow_sync(context: &Context, installed: &Installed) -> io::Result<Figures> {
         return Ok(Vec::new());
     }
     let broker = installed.start(&context.parent, "message_log.sync_delay = 2\n")?;
-    let (seconds, durable) = (context.sizes.seconds, context.durable(&broker));
+    let (seconds, durable) = (context.sizes.seconds, context.durable(&broker.target()));
     let load = format!("-z {seconds} -x 20 -s {BODY_BYTES} -c 100 -f persistent -q 1000 -A 100 {durable}");
-    let json = context.perf(&broker, &load)?;
+    let json = context.perf(&broker.target(), &load)?;
     Ok(vec![
         figure("messages per second", number(&json, "/receive_rate")?),
         figure("confirm p50, µs", number(&json, "/confirm_us/p50")?),
@@ -320,8 +321,8 @@ fn slow_paced(context: &Context, installed: &Installed) -> io::Result<Figures> {
     }
     let broker = installed.start(&context.parent, "message_log.sync_delay = 2\n")?;
     let load = format!("-z {} -s {BODY_BYTES} -f persistent --durable", context.sizes.seconds);
-    let sync_us = number(&context.perf(&broker, &format!("{load} -c 1 -y 0"))?, "/confirm_us/p50")?;
-    let delivery_us = number(&context.perf(&broker, &format!("{load} -r 1000 -q 10"))?, "/latency_us/p50")?;
+    let sync_us = number(&context.perf(&broker.target(), &format!("{load} -c 1 -y 0"))?, "/confirm_us/p50")?;
+    let delivery_us = number(&context.perf(&broker.target(), &format!("{load} -r 1000 -q 10"))?, "/latency_us/p50")?;
     Ok(vec![
         figure("one sync, µs", sync_us),
         figure("delivery p50, µs", delivery_us),
@@ -334,13 +335,13 @@ fn tail(context: &Context, installed: &Installed) -> io::Result<Figures> {
     // Not a multiple of the load's interval, so that the two do not stay in step.
     const PROBE_INTERVAL: Duration = Duration::from_micros(2300);
     let broker = installed.start(&context.parent, "")?;
-    let (seconds, durable) = (context.sizes.tail_seconds, context.durable(&broker));
+    let (seconds, durable) = (context.sizes.tail_seconds, context.durable(&broker.target()));
     let (is_running, directory) = (AtomicBool::new(true), broker.directory());
     let (json, probe) = std::thread::scope(|scope| {
         let probe =
             scope.spawn(|| bare_sync_us_while(directory, BODY_BYTES, PROBE_INTERVAL, |_| is_running.load(Relaxed)));
-        let json =
-            context.perf(&broker, &format!("-z {seconds} -s {BODY_BYTES} -f persistent -r 1000 -q 10 {durable}"));
+        let json = context
+            .perf(&broker.target(), &format!("-z {seconds} -s {BODY_BYTES} -f persistent -r 1000 -q 10 {durable}"));
         is_running.store(false, Relaxed);
         (json, probe.join())
     });
@@ -359,11 +360,11 @@ fn tail(context: &Context, installed: &Installed) -> io::Result<Figures> {
 
 fn space(context: &Context, installed: &Installed) -> io::Result<Figures> {
     let broker = installed.start(&context.parent, SMALL_BUDGET)?;
-    let (messages, durable) = (context.sizes.space, context.durable(&broker));
-    context.perf(&broker, &format!("-u q -y 0 -C 1 -s {BODY_BYTES} -c 1 -f persistent {durable}"))?;
-    let _holder = hold(context, &broker)?;
+    let (messages, durable) = (context.sizes.space, context.durable(&broker.target()));
+    context.perf(&broker.target(), &format!("-u q -y 0 -C 1 -s {BODY_BYTES} -c 1 -f persistent {durable}"))?;
+    let _holder = hold(context, &broker.target())?;
     let load = format!("-u q -p -C {messages} -s {BODY_BYTES} {STEADY}");
-    let (peak, passed) = peak_disk_bytes(broker.directory(), || context.perf(&broker, &load));
+    let (peak, passed) = peak_disk_bytes(broker.directory(), || context.perf(&broker.target(), &load));
     passed?;
     // Not a measured time: what is asked is whether space comes back at all, soon.
     std::thread::sleep(REST);
@@ -375,7 +376,7 @@ fn space(context: &Context, installed: &Installed) -> io::Result<Figures> {
 }
 
 /// A consumer that takes one message and keeps it; answers when it has it.
-fn hold(context: &Context, broker: &Running) -> io::Result<Holder> {
+fn hold(context: &Context, broker: &Target) -> io::Result<Holder> {
     let arguments = "-x 0 -u q -p -q 1 --hold -z 3600 --drain-timeout 3600 -i 0.05";
     let arguments: Vec<String> = arguments.split(' ').map(str::to_owned).collect();
     let mut child = context.tool(broker, &arguments).stderr(Stdio::piped()).spawn()?;
