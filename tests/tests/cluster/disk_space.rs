@@ -187,7 +187,12 @@ fn a_returning_node_needs_no_room_for_expired_stream_segments() {
 #[test]
 fn a_catch_up_on_a_full_disk_backs_off() {
     let (Some(disk), Some(full)) = (SmallDisk::mount(32), SmallDisk::mount(16)) else { return };
-    let mut cluster = start_with_small_disk(&disk);
+    let mut cluster = Cluster::start_as(&format!("{CONFIG}disk_free_limit.absolute = 1MB\n"), |number, setup| {
+        if number == 2 {
+            setup.data_dir = Some(disk.data_dir());
+        }
+    });
+    declare(cluster.node(0));
     cluster.is_whole();
     cluster.stop(2);
     fill_one(cluster.node(0), "queue", 0..16, large_body);
@@ -201,8 +206,8 @@ fn a_catch_up_on_a_full_disk_backs_off() {
     cluster.start_missing();
     let failures = || cluster.node(2).log().matches("cannot store data during catch-up").count();
     eventually("the catch-up fails four times", || failures() >= 4);
-    // The delays are one, two and four seconds. New free space can shorten one of them.
-    assert!(started.elapsed() >= Duration::from_secs(4));
+    // The delays are one, two and four seconds. The free space of the data directory does not grow.
+    assert!(started.elapsed() >= Duration::from_secs(7));
     full.empty();
     cluster.is_whole();
 }
