@@ -128,6 +128,11 @@ fn examine(
             )?;
             let (cluster, stored) = recovery::known_peers(settings);
             addresses.extend(stored);
+            ensure!(
+                addresses.iter().any(|address| !address.is_empty()),
+                "cannot check whether the cluster still has a majority, because the corrupt data has no address of another member. Pass \
+                 the addresses of all members with --peers"
+            );
             let peers = probe(settings, cluster, addresses, &[])?;
             peers.check_identified()?;
             ensure!(

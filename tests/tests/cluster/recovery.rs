@@ -135,6 +135,19 @@ fn a_healthy_majority_is_noticed_without_the_secret_and_with_corrupt_data() {
 }
 
 #[test]
+fn a_node_that_has_lost_all_addresses_is_not_recovered_without_a_node_list() {
+    let mut cluster = Cluster::start();
+    cluster.is_whole();
+    cluster.stop(0);
+    let dir = data_dir(&cluster, 0);
+    std::fs::remove_dir_all(dir.join("log")).expect("the log exists");
+    // The refusal names --peers if no address remains, and the secret if a snapshot has the addresses.
+    let output = Command::new(binary()).args(["recover", "--yes", "--data-dir"]).arg(dir).output().unwrap();
+    let said = String::from_utf8(output.stderr).expect("UTF-8");
+    assert_refused((output.status.success(), said), "cannot check whether the cluster still has a majority");
+}
+
+#[test]
 fn a_healthy_majority_is_noticed_with_a_wrong_secret() {
     let mut cluster = Cluster::start();
     cluster.is_whole();
