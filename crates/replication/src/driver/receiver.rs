@@ -131,7 +131,7 @@ impl Receiver {
                 );
                 return Poll::Ready(false);
             }
-            if self.is_same_cluster == Some(false) {
+            if self.is_same_cluster == Some(false) || self.link.is_closed() {
                 return Poll::Ready(false);
             }
             match ready!(pin!(self.reader.read_buf(&mut self.inbox.space())).poll(context)) {
@@ -141,9 +141,10 @@ impl Receiver {
         }
     }
 
-    /// Handles all complete messages. Returns `None` if one is malformed.
+    /// Handles all complete messages, unless the link is closed. Returns `None` if one is malformed.
     fn receive_all(&mut self, sent_to: &mut SentTo) -> Option<()> {
-        let Self { driver, peer, inbox, is_same_cluster, .. } = self;
+        let Self { driver, link, peer, inbox, is_same_cluster, .. } = self;
+        let Some(_receiving) = link.begin_receiving() else { return Some(()) };
         let from = MemberId::of(peer.node);
         while let Some((class, bytes)) = inbox.next_message().ok()? {
             if is_same_cluster.is_none() {

@@ -358,10 +358,12 @@ impl Peers {
         {
             return false;
         }
-        if let Some(old) = links.insert(member, Arc::clone(link)) {
-            old.close();
-        }
+        let replaced = links.insert(member, Arc::clone(link));
         drop(links);
+        if let Some(replaced) = replaced {
+            // A late message could otherwise reopen an ended forwarding session, or replace that of the node's next incarnation.
+            replaced.close_and_wait();
+        }
         self.update(member, |peer| (peer.is_up, peer.dead_at, peer.name) = (true, None, name.to_owned()));
         true
     }

@@ -16,7 +16,7 @@ use std::task::{Context, Poll, Waker, ready};
 use bytes::{Buf, Bytes};
 use cluster::link::{Outbox, OutboxLimits};
 use cluster::wire::{Class, Outgoing};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::io::AsyncWrite;
 use tokio::sync::Notify;
 
@@ -45,6 +45,8 @@ pub(crate) struct Link {
     ready: Notify,
     /// This node has closed the link.
     closed: AtomicBool,
+    /// Held while the receiver handles messages. Their handlers take the locks of the other parts.
+    receiving: Mutex<()>,
     /// The bytes of the messages since the last [`Self::take_sent_bytes`].
     sent_bytes: AtomicUsize,
     /// The UUID of the node that opened the connection. It decides between two simultaneous connections.
@@ -78,6 +80,7 @@ impl Link {
             socket: Mutex::new(Sending { writer: Some(writer), parts: VecDeque::new(), is_awaited: false }),
             ready: Notify::new(),
             closed: AtomicBool::new(false),
+            receiving: Mutex::default(),
             sent_bytes: AtomicUsize::new(0),
             initiator,
         })
@@ -155,6 +158,18 @@ impl Link {
         self.ready.notify_one();
     }
 
+    /// Permits the receiver to handle messages until it drops the guard. Returns `None` if the link is closed.
+    pub(crate) fn begin_receiving(&self) -> Option<MutexGuard<'_, ()>> {
+        let guard = self.receiving.lock();
+        (!self.is_closed()).then_some(guard)
+    }
+
+    /// Closes the link, and waits until its receiver has handled its last message. The caller must hold no lock that a handler takes.
+    pub(crate) fn close_and_wait(&self) {
+        self.close();
+        drop(self.receiving.lock());
+    }
+
     /// The writer task. It runs until the link is closed.
     pub(crate) async fn write(self: Arc<Self>) -> std::io::Result<()> {
         while !self.is_closed() {
@@ -217,5 +232,28 @@ impl Link {
             bytes += fragment.iter().map(Bytes::len).sum::<usize>();
             parts.extend(fragment);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_message_is_handled_after_a_link_is_replaced() {
+        let (link, is_handled) = (Link::new([0; 16], Box::new(tokio::io::sink())), AtomicBool::new(false));
+        std::thread::scope(|scope| {
+            let receiving = link.begin_receiving().expect("the link is open");
+            scope.spawn(|| {
+                link.close_and_wait();
+                assert!(is_handled.load(Ordering::SeqCst));
+            });
+            while !link.is_closed() {
+                std::thread::yield_now();
+            }
+            is_handled.store(true, Ordering::SeqCst);
+            drop(receiving);
+        });
+        assert!(link.begin_receiving().is_none());
     }
 }
