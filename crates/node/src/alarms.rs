@@ -362,6 +362,17 @@ impl Alarms {
         available.saturating_sub(file_bytes * WORKING_SPACE_FILES)
     }
 
+    /// The disk space that shard moves may use without setting the alarm. The margins cover what arrives until the planner has the
+    /// next report.
+    fn room_for_moves(&self, free_bytes: u64, limit_bytes: u64) -> u64 {
+        let (above_limit, file_bytes) =
+            (free_bytes.saturating_sub(limit_bytes), u64::from(self.settings.log_file_bytes));
+        let with_working_space = above_limit.min(self.room_for_backlog(free_bytes)).saturating_sub(file_bytes);
+        // A backlog of less than half a log file needs no working space, so a small disk can receive small shards.
+        let small_backlog = (file_bytes / 2).saturating_sub(self.shards.store().message_bytes()) / 2;
+        with_working_space.max(small_backlog.min(above_limit.saturating_sub(file_bytes / 2)))
+    }
+
     /// The blocks of spooled output that connections share.
     pub fn spooled_blocks(&self) -> &Arc<SharedBlocks<Reservation>> {
         &self.spooled_blocks
@@ -464,9 +475,7 @@ impl Alarms {
         self.shards.integrity().set_disk_free_limit(limit);
         let free = self.shards.store().fs().free_bytes(self.shards.store().dir()).unwrap_or(u64::MAX);
         self.driver.set_free_bytes(free);
-        // A move must not set the alarm. One log file covers what arrives until the planner has the next report.
-        let until_alarm = free.saturating_sub(limit).min(self.room_for_backlog(free));
-        self.shards.peers().set_own_room_bytes(until_alarm.saturating_sub(self.settings.log_file_bytes.into()));
+        self.shards.peers().set_own_room_bytes(self.room_for_moves(free, limit));
         let others = self.shards.peers().alarms_of_others();
         let room = self.room_above_working_space(free);
         let is_short = free < limit || room == 0 || self.shards.store().is_full() || self.is_forced(DISK_SHORT);

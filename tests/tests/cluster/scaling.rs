@@ -645,6 +645,26 @@ fn moves_that_would_set_the_disk_alarm_of_their_receiver_wait_and_are_reported()
 }
 
 #[test]
+fn a_disk_without_working_space_receives_small_shards() {
+    // The disk has the size of the working space and one further log file.
+    let Some(disk) = SmallDisk::mount(32) else { return };
+    let config = format!("{FACTOR_3}message_log.file_size = 8MiB\ndisk_free_limit.absolute = 1MiB\n");
+    let cluster = Cluster::start_many(&vec![config; 4], |setup| {
+        if setup.data_dir.as_ref().is_some_and(|dir| dir.ends_with("d")) {
+            setup.data_dir = Some(disk.data_dir());
+        }
+    });
+    let node = cluster.node(0);
+    await_placement(node, "abcd", 3);
+    node.ctl_ok(&["shrink", "d"]);
+    publish_to_all(node, QUEUES, "first");
+    let is_filled = |shard: &Value| shard["bytes"].as_u64() > Some(0);
+    eventually("the leaders announce the sizes", || shards(cluster.node(3)).iter().all(is_filled));
+    node.ctl_ok(&["grow", "d", "all"]);
+    await_placement(node, "abcd", 3);
+}
+
+#[test]
 fn a_standby_that_must_keep_its_votes_gets_no_shovels_and_leads_nothing() {
     let mut cluster = start(3, "");
     cluster.stop(2);
