@@ -77,7 +77,7 @@ impl Planner<'_> {
     pub fn next_records(&self) -> Option<Records> {
         let stored = |group: &GroupId| (*group, self.rules.shards.get(group).cloned().unwrap_or_default());
         let mut records: Records = self.reports.keys().map(stored).collect();
-        let is_partial = self.members.len() > self.factor;
+        let is_partial = self.is_partial();
         let mut must_plan = self.is_plan_outdated;
         for (group, record) in &mut records {
             let report = &self.reports[group];
@@ -110,6 +110,23 @@ impl Planner<'_> {
             self.start_moves(&mut records);
         }
         Some(records)
+    }
+
+    /// Whether the records assign the replicas. Otherwise every member copies every shard at once, whatever its disk space.
+    pub fn is_partial(&self) -> bool {
+        self.members.len() > self.factor || self.lacks_room_for_raised_factor()
+    }
+
+    /// Whether a node cannot store the shards that it lacks. The result is `false` after the removal of a replica's node, because
+    /// lost replicas must not wait for the margin of a move.
+    fn lacks_room_for_raised_factor(&self) -> bool {
+        let records = || self.rules.shards.iter().filter(|(_, record)| !record.next.is_empty());
+        let missing_bytes = |node: MemberId| {
+            let missing = records().filter(|(_, record)| !record.replicas.contains(&node));
+            missing.filter_map(|(group, _)| self.reports.get(group)).fold(0, |sum, it| it.bytes.saturating_add(sum))
+        };
+        records().all(|(_, record)| record.replicas.iter().all(|node| self.members.contains(node)))
+            && self.members.iter().any(|node| !self.fits(*node, missing_bytes(*node)))
     }
 
     /// Records a move that the shard's leader has committed.

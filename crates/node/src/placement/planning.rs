@@ -26,11 +26,11 @@ pub(crate) fn changes(
 ) -> Vec<AdminOp> {
     let (peers, map) = (shards.peers(), shards.membership().shard_map());
     let members = map.rules().without_standbys(&peers.members());
-    let is_partial = members.len() > scale.factor;
-    let default = if is_partial && scale.has_default_shards { SHARDS_PER_NODE * members.len() as u32 } else { 0 };
+    let is_large = members.len() > scale.factor;
+    let default = if is_large && scale.has_default_shards { SHARDS_PER_NODE * members.len() as u32 } else { 0 };
     let count = scale.shards.max(default).min(ShardId::MAX_COUNT);
     let has_requests = !stored.recoveries.is_empty() || stored.is_replan_requested;
-    if !is_partial && stored.shards.is_empty() && count <= shards.table().shard_count() && !has_requests {
+    if !is_large && stored.shards.is_empty() && count <= shards.table().shard_count() && !has_requests {
         return Vec::new();
     }
     let connected: Vec<MemberId> = peers.connected().into_iter().chain([peers.me()]).collect();
@@ -43,12 +43,7 @@ pub(crate) fn changes(
         !stored.shrunk.contains(node) && has_known_zone(node) && (connected.contains(node) || may_return(node))
     };
     let eligible: Vec<MemberId> = members.iter().copied().filter(is_eligible).collect();
-    let mut inputs = if is_partial { plan_inputs(map.rules(), scale.factor, &eligible) } else { Value::Null };
-    if is_partial && eligible.len() < scale.factor {
-        // The shrunk nodes that are running then receive replicas.
-        inputs["reserves"] = members.iter().filter(|node| connected.contains(node)).count().into();
-    }
-    let planner = Planner {
+    let mut planner = Planner {
         room: &peers.room_for_moves(disk_free_limit),
         rules: map.rules(),
         factor: scale.factor,
@@ -59,8 +54,15 @@ pub(crate) fn changes(
         lost: &shards.membership().lost_members(),
         reports: &shards.table().shard_ids().map(|shard| (shard_group(shard), report(shards, shard))).collect(),
         recoveries: &stored.recoveries,
-        is_plan_outdated: stored.is_replan_requested || inputs != stored.plan,
+        is_plan_outdated: stored.is_replan_requested,
     };
+    let is_partial = planner.is_partial();
+    let mut inputs = if is_partial { plan_inputs(map.rules(), scale.factor, &eligible) } else { Value::Null };
+    if is_partial && eligible.len() < scale.factor {
+        // The shrunk nodes that are running then receive replicas.
+        inputs["reserves"] = members.iter().filter(|node| connected.contains(node)).count().into();
+    }
+    planner.is_plan_outdated |= inputs != stored.plan;
     let mut ops = Vec::new();
     let Some(records) = planner.next_records() else { return ops };
     for (shard, record) in records.iter().filter_map(|(group, record)| Some((group_shard(*group)?, record))) {
