@@ -9,7 +9,7 @@ use crate::{PATIENCE, limits};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use std::ffi::OsString;
 use std::fs::{self, File};
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, ErrorKind, Write};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -405,7 +405,7 @@ fn run(directory: &TempDir, setup: &Setup) -> Result<(Child, SocketAddr, String)
     let before = read_log(directory.path()).len();
     command.stdin(Stdio::null()).stdout(Stdio::piped());
     command.stderr(log.try_clone().expect("a second handle of the log"));
-    let mut process = command.spawn().unwrap_or_else(|error| panic!("{}: {error}", binary.display()));
+    let mut process = spawn(&mut command).unwrap_or_else(|error| panic!("{}: {error}", binary.display()));
 
     let ready = follow_output(&mut process, log);
     match ready.recv_timeout(setup.ready_timeout.unwrap_or(PATIENCE)) {
@@ -498,4 +498,15 @@ fn read_log(directory: &Path) -> String {
 fn tail(directory: &Path) -> String {
     let log = read_log(directory);
     log[log.floor_char_boundary(log.len().saturating_sub(LOG_TAIL_BYTES))..].to_owned()
+}
+
+/// Starts a program that this process may have written. A child that another test is starting keeps the file open for writing until it
+/// executes its own program, and the kernel refuses to execute the file meanwhile.
+fn spawn(command: &mut Command) -> std::io::Result<Child> {
+    let mut spawned = Err(ErrorKind::ExecutableFileBusy.into());
+    crate::eventually("no process has the program open for writing", || {
+        spawned = command.spawn();
+        !spawned.as_ref().is_err_and(|error| error.kind() == ErrorKind::ExecutableFileBusy)
+    });
+    spawned
 }
