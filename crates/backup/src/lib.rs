@@ -27,5 +27,5 @@ mod verify;
 pub use arguments::{BackupArgs, Connect, NodeArgs, RestoreArgs};
 pub use create::{export, lower_priority, run as backup};
 pub use manifest::{Manifest, Missing, QueueEntry, QueueKind, Ranges};
-pub use restore::{merge, run as restore};
+pub use restore::{PartlyMerged, merge, run as restore};
 pub use retained::{MAX_RETAINED_BYTES, RetainedMessage};

@@ -33,11 +33,21 @@ pub fn run(args: &RestoreArgs, connect: Connect, is_delayed: fn(&[u8]) -> bool) 
     }
 }
 
+/// The context of an error of [`merge`] that occurred after the node had accepted the plan.
+#[derive(Debug)]
+pub struct PartlyMerged;
+
+impl std::fmt::Display for PartlyMerged {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("some messages may have been added")
+    }
+}
+
 /// Merges a backup into the node at the other end of `socket`; see [`IfExists::Merge`]. `edit` can remove definitions. Returns what
 /// was left out because of conflicts, and the messages that the backup lacks.
 ///
 /// # Errors
-/// The backup is unreadable, or the node fails. Some messages may have been added.
+/// The backup is unreadable, or the node fails. No message was added unless the error is [`PartlyMerged`].
 pub fn merge(path: &Path, socket: UnixStream, edit: impl FnOnce(&mut Value)) -> anyhow::Result<Vec<String>> {
     let Source::Backup(backup) = Source::open(path)? else { bail!("{} is not a backup", path.display()) };
     let mut manifest = Manifest { files: Vec::new(), ..backup.manifest.clone() };
@@ -50,12 +60,12 @@ pub fn merge(path: &Path, socket: UnixStream, edit: impl FnOnce(&mut Value)) -> 
     let sent = backup.replay(&remaining(&plan, &prepared), |header, payload| Ok(frames.write(header, payload)?));
     let sent = sent.and_then(|()| Ok(frames.end()?));
     let _ = socket.shutdown(Shutdown::Write);
-    let finished: Report = answers.json(Kind::Control)?;
+    let finished: Report = answers.json(Kind::Control).context(PartlyMerged)?;
     let mut left_out = [prepared.problems, finished.problems].concat();
     if backup.manifest.missing_messages() > 0 {
         left_out.extend(backup.manifest.describe_missing());
     }
-    sent.map(|_| left_out)
+    sent.map(|_| left_out).context(PartlyMerged)
 }
 
 /// Verifies a backup, and returns the plan for a part of it.

@@ -4,24 +4,29 @@
 //! has rejoined, it merges each such backup into the cluster and deletes the backup. A crash before that repeats the merge, which can
 //! duplicate messages but loses none.
 
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use backup::PartlyMerged;
 use broker::admin::Transfer;
 use broker::{Broker, HANDOVER, HANDOVER_INCOMPLETE};
 use serde_json::Value;
+use tokio::task::JoinError;
 
 use crate::config::Config;
 use crate::node_settings;
 
-/// The most attempts to merge a backup in one run. A failed attempt can duplicate messages.
-const MAX_ATTEMPTS: u32 = 8;
-/// The pause after the first failed attempt. It doubles with each further one.
+/// The most attempts in one run that fail after they have added messages, because each can duplicate some. Other failures do not count.
+const MAX_PARTIAL_ATTEMPTS: u32 = 8;
+/// The pause after the first round with a failed attempt. It doubles with each further one.
 const FIRST_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// The longest pause, unless an attempt takes longer. It bounds the delay after an alarm has cleared.
+const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(16);
 
 /// Backs up a stopped node. The broker runs for that, without clients, shovels or peers.
 ///
@@ -55,12 +60,26 @@ pub(crate) async fn export(config: &Config) -> anyhow::Result<()> {
 
 /// Merges the pending backups into the broker's cluster.
 pub(crate) async fn import_pending(broker: Arc<Broker>) {
-    for path in broker::retired_files(&broker.settings().data_dir, HANDOVER) {
-        for attempt in 0..MAX_ATTEMPTS {
-            let Err(error) = import(&broker, &path).await else { break };
-            tracing::error!(file = %path.display(), "cannot hand over the data of the provisional cluster: {error:#}");
-            tokio::time::sleep(FIRST_RETRY_INTERVAL * (1 << attempt)).await;
+    let (mut interval, mut partial_attempts) = (FIRST_RETRY_INTERVAL, BTreeMap::new());
+    loop {
+        let (started, mut is_pending) = (Instant::now(), false);
+        for path in broker::retired_files(&broker.settings().data_dir, HANDOVER) {
+            let attempts = partial_attempts.entry(path.clone()).or_insert(0);
+            if *attempts == MAX_PARTIAL_ATTEMPTS {
+                continue;
+            }
+            let Err(error) = import(&broker, &path).await else { continue };
+            *attempts += u32::from(error.is::<PartlyMerged>());
+            let next = if *attempts < MAX_PARTIAL_ATTEMPTS { "retrying" } else { "restart the node to retry" };
+            tracing::error!(file = %path.display(), "cannot hand over the data of the provisional cluster: {error:#}; {next}");
+            is_pending = true;
         }
+        if !is_pending {
+            return;
+        }
+        // Each attempt verifies the whole backup, which must not occupy the disk all the time.
+        tokio::time::sleep(interval.max(started.elapsed())).await;
+        interval = (interval * 2).min(MAX_RETRY_INTERVAL);
     }
 }
 
@@ -71,22 +90,24 @@ async fn import(broker: &Broker, path: &Path) -> anyhow::Result<()> {
     let free = broker.node().store().fs().free_bytes(&settings.data_dir)?;
     anyhow::ensure!(
         free >= needed,
-        "it needs {needed} bytes of free disk space, and has {free}. Delete the other files in that directory, and restart the node"
+        "it needs {needed} bytes of free disk space, and has {free}. Delete the other files in that directory"
     );
     let user = settings.default_user.clone();
     let vhosts: Vec<String> = settings.vhosts.iter().chain([&settings.default_vhost]).cloned().collect();
     let edit = move |definitions: &mut Value| remove_default_user(definitions, &user, &vhosts);
-    let conflicts = transfer(broker, Transfer::Restore, move |socket| backup::merge(&source, socket, edit)).await?;
+    let merged = transfer(broker, Transfer::Restore, move |socket| backup::merge(&source, socket, edit)).await;
+    let conflicts =
+        merged.map_err(|error| if error.is::<JoinError>() { error.context(PartlyMerged) } else { error })?;
     let directory = path.parent().context("the file has no directory")?;
     if conflicts.is_empty() {
-        std::fs::remove_file(path)?;
+        std::fs::remove_file(path).context(PartlyMerged)?;
         tracing::warn!(
             directory = %directory.display(),
             "handed over the definitions and messages of the provisional cluster"
         );
     } else {
         let kept = directory.join(HANDOVER_INCOMPLETE);
-        std::fs::rename(path, &kept)?;
+        std::fs::rename(path, &kept).context(PartlyMerged)?;
         let conflicts = conflicts.join("; ");
         tracing::warn!(
             file = %kept.display(),

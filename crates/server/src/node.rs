@@ -23,7 +23,7 @@ use crate::open_listeners::OpenListeners;
 use crate::phase::{Need, Phase};
 use crate::shutdown::Shutdown;
 use crate::start_errors::{failure, of_broker};
-use crate::supervisor::{Claim, TimeSuperseded, is_restartable};
+use crate::supervisor::{Claim, TimeSuperseded, cluster_dissolved, is_restartable};
 use crate::{
     accept, definitions, expected_size, handover, listener_table, management_api, node_list, ordered_start,
     peer_discovery, reset_guard,
@@ -149,6 +149,7 @@ pub(crate) async fn run(
             joined = join => joined?,
             claim = expected_size::claimed(config, &broker) => return Err(claim.into()),
             cluster = broker.node().membership().recovered_cluster() => return Err(Claim(cluster).into()),
+            reason = cluster_dissolved(config, &broker) => return Err(reason.into()),
         }
         reset_guard::check_definitions(config, &broker)?;
         broker.administration().start_shovels();

@@ -33,7 +33,7 @@ use crate::phase::Phase;
 use crate::shutdown::Shutdown;
 use crate::start_errors::failure;
 
-pub(crate) use former_cluster::{Claim, remove_marker};
+pub(crate) use former_cluster::{Claim, ClusterDissolved, cluster_dissolved, remove_marker};
 
 /// The error if the broker's phase can no longer be observed.
 const NO_PHASE: &str = "the broker's state is unavailable";

@@ -146,6 +146,62 @@ fn a_handover_keeps_its_backup_if_a_length_limit_drops_messages() {
 }
 
 #[test]
+fn a_handover_keeps_its_backup_if_a_stream_exceeds_its_size_limit() {
+    let (_directory, [mut a, mut b, mut c]) = joined_nodes(true);
+    a.ctl_ok(&["set_policy", "short", "^stream$", r#"{"max-length-bytes":1000}"#]);
+    [&mut a, &mut b, &mut c].into_iter().for_each(Node::kill);
+    fs::remove_dir_all(c.data_dir()).expect("the data directory exists");
+    let c = Node::start_as(c.setup().clone());
+    catch_up_and_repair::declare(&c);
+    catch_up_and_repair::fill(&c, 0..10);
+    let _returned = [&a, &b].map(|node| Starting::begin(node.setup().clone())).map(Starting::end);
+    eventually("the handover is complete", || c.log().contains("handed over the definitions and messages"));
+    assert!(c.log().contains("if they exceed its max-length-bytes"), "{}", c.log());
+    assert!(c.data_dir().join("before-reset-1/not-handed-over.wmqbackup").exists());
+}
+
+#[test]
+fn a_handover_continues_after_a_disk_alarm() {
+    let (_directory, [mut a, mut b, mut c]) = joined_nodes(true);
+    [&mut a, &mut b, &mut c].into_iter().for_each(Node::kill);
+    fs::remove_dir_all(c.data_dir()).expect("the data directory exists");
+    let c = Node::start_as(c.setup().clone());
+    fill(&c, 3);
+    let mut short_of_space = a.setup().clone();
+    short_of_space.config.get_or_insert_default().push_str("disk_free_limit.absolute = 90000GB\n");
+    let returning = [short_of_space, b.setup().clone()].map(Starting::begin);
+    let [a, _b] = returning.map(|node| node.end().unwrap_or_else(|refusal| panic!("{}", refusal.reason())));
+    eventually("an attempt has failed", || c.log().contains("cannot hand over"));
+    a.ctl_ok(&["set_disk_free_limit", "50MB"]);
+    eventually("the handover is complete", || c.log().contains("handed over the definitions and messages"));
+    Wire::open(&a).has_ready("q", 3);
+}
+
+#[test]
+fn a_listed_node_starts_over_if_the_cluster_that_it_was_joining_is_dissolved() {
+    let mut cluster = Cluster::empty();
+    let [a, b, c] = ["a", "b", "c"].map(|name| cluster.start_single(name));
+    fill(cluster.node(a), 3);
+    let join = |cluster: &Cluster, node: usize, member: usize| {
+        for words in [&["stop_app"][..], &["force_reset"], &["join_cluster", cluster.address(member)]] {
+            cluster.node(node).ctl_ok(words);
+        }
+    };
+    join(&cluster, c, b);
+    cluster.stop(c);
+    join(&cluster, b, a);
+    cluster.node(b).ctl_ok(&["start_app"]);
+
+    let mut listed = cluster.setup(c).clone();
+    let peers = format!("a={},b={},c={}", cluster.address(a), cluster.address(b), cluster.address(c));
+    listed.arguments.extend(["--peers".into(), peers.into()]);
+    let c = Node::start_as(listed);
+    assert!(c.log().contains("the cluster that this node was joining no longer exists"), "{}", c.log());
+    await_complete(cluster.node(a), 3);
+    Wire::open(&c).has_ready("q", 3);
+}
+
+#[test]
 fn a_handover_with_a_corrupt_message_needs_accept_damage() {
     let (_directory, [mut a, mut b, mut c]) = joined_nodes(true);
     [&mut a, &mut b, &mut c].into_iter().for_each(Node::kill);

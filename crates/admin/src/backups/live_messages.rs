@@ -26,6 +26,10 @@ use super::policy_order::{Candidate, PolicyContext, Targets};
 use crate::Admin;
 use crate::policy_selection::is_own_export;
 
+/// A handover keeps its backup if a stream's messages take more than this fraction (1/N) of its `max-length-bytes`. Retention also counts
+/// the overhead of segments, and the messages that clients publish during the handover.
+const HANDOVER_SIZE_MARGIN: u64 = 2;
+
 /// The part of a restore that concerns one virtual host.
 #[derive(Default)]
 struct Scope<'a> {
@@ -116,6 +120,21 @@ impl Decisions<'_> {
                     "warning: queue '{name}' in vhost '{vhost}' can drop confirmed messages that it keeps now, because the restore \
                      gives it a lower TTL or limit, or another dead letter route"
                 ));
+            }
+        }
+    }
+
+    /// Reports each restored stream that its `max-length-bytes` can shorten. A handover deletes its backup unless a problem is reported.
+    fn report_stream_size_limits(&mut self, scope: &Scope<'_>, settings: &BTreeMap<&str, QueueSettings>) {
+        for entry in scope.filled.iter().filter(|it| it.kind == QueueKind::Stream && self.accepted.contains(&it.id)) {
+            let limit = settings.get(entry.name.as_str()).and_then(|it| it.limits.max_length_bytes);
+            let Some(max_bytes) = limit else { continue };
+            let bytes = self.plan.bytes_of(entry);
+            if self.plan.if_exists == IfExists::Merge && bytes.saturating_mul(HANDOVER_SIZE_MARGIN) > max_bytes {
+                let problem = format!("the oldest messages of {entry}, if they exceed its max-length-bytes");
+                self.report.problems.push(problem);
+            } else if bytes > max_bytes {
+                self.report.notes.push(format!("warning: {entry} can drop restored messages at its max-length-bytes"));
             }
         }
     }
@@ -383,6 +402,7 @@ impl Admin {
             self.check_length_limits(&scope, &forecast, &settings, &routes, &mut decisions).await?;
             decisions.warn_of_stricter_settings(name, &scope, &settings);
             decisions.warn_of_replaced_settings(name, &scope, &settings);
+            decisions.report_stream_size_limits(&scope, &settings);
             decisions.warn_of_stream_retention(&scope, &settings);
             decisions.warn_of_queue_ttl(&scope, &settings);
             decisions.warn_of_limited_queues(name, &scope, &settings, live);

@@ -58,6 +58,25 @@ impl Driver {
         self.foreign_nodes.lock().iter().cloned().collect()
     }
 
+    /// Whether this node waits for admission to a cluster that no longer exists. That happens if the node that it has joined gives way to a
+    /// third one. This node has no data then, and each other node that it knows is running, either without data or in another cluster.
+    pub fn is_cluster_dissolved(&self) -> bool {
+        let formation = self.membership.formation();
+        let is_joining = !formation.is_forming()
+            && formation.founders().is_empty()
+            && !self.groups.ids().any(|group| self.groups.has_entries(group));
+        if !is_joining {
+            return false;
+        }
+        let (peers, foreign) = (self.peers.list(), self.foreign_nodes());
+        let is_running = |name: &str| {
+            foreign.iter().any(|it| **it == *name) || peers.iter().any(|peer| peer.is_up && *peer.name == *name)
+        };
+        !foreign.is_empty()
+            && !peers.iter().any(|peer| peer.is_up && peer.has_data)
+            && self.membership.neighbours().keys().all(|name| is_running(name))
+    }
+
     /// Keeps one connector task running for each neighbour.
     async fn connect_to_neighbours(self: Arc<Self>, credentials: Credentials) {
         let mut connectors: BTreeMap<Box<str>, JoinHandle<()>> = BTreeMap::new();

@@ -12,11 +12,17 @@ use anyhow::Context as _;
 use broker::{Broker, Caller, ClusterSettings, FormerCluster};
 
 use super::{End, State, Stored, Supervisor, spawn_with_runtime};
+use crate::config::Config;
 use crate::phase::Phase;
 use crate::{handover, node_settings};
 
 /// Covers several connection attempts of a peer, and the one-second pause after a failed handshake.
 const LISTEN_TIME: Duration = Duration::from_secs(2);
+
+/// How often a joining node checks that its cluster still exists.
+const DISSOLUTION_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The consecutive checks that must fail. They span five seconds, in which each peer is contacted again and reports its status.
+const DISSOLUTION_POLLS: u32 = 20;
 
 /// The reason why a broker stops or does not start: another cluster lists its node.
 #[derive(Debug)]
@@ -30,6 +36,38 @@ impl std::fmt::Display for Claim {
 
 impl std::error::Error for Claim {}
 
+/// The reason why a broker does not start: the cluster that its node was joining no longer exists.
+#[derive(Debug)]
+pub(crate) struct ClusterDissolved;
+
+impl std::fmt::Display for ClusterDissolved {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("the cluster that this node was joining no longer exists")
+    }
+}
+
+impl std::error::Error for ClusterDissolved {}
+
+/// Returns when a node without data cannot be admitted any more, and can find another cluster by itself.
+pub(crate) async fn cluster_dissolved(config: &Config, broker: &Broker) -> ClusterDissolved {
+    // A node that is being repaired can have messages outside its log.
+    let can_start_over = broker.settings().cluster.as_ref().is_some_and(|own| knows_peers(config, own))
+        && !broker::is_repairing(&config.data_dir);
+    if !can_start_over {
+        return std::future::pending().await;
+    }
+    let mut polls = 0;
+    while polls < DISSOLUTION_POLLS {
+        tokio::time::sleep(DISSOLUTION_POLL_INTERVAL).await;
+        polls = if broker.node().driver().is_cluster_dissolved() { polls + 1 } else { 0 };
+    }
+    ClusterDissolved
+}
+
+fn knows_peers(config: &Config, own: &ClusterSettings) -> bool {
+    own.peers.len() > 1 || config.cluster.discovery.is_some()
+}
+
 /// Records that an operator has reset or recovered the node, so that it is separate on purpose.
 pub(crate) fn remove_marker(data_dir: &Path) {
     // It exists only on some nodes.
@@ -37,7 +75,7 @@ pub(crate) fn remove_marker(data_dir: &Path) {
 }
 
 impl Supervisor {
-    /// Runs once, before the first broker of the process starts.
+    /// Runs before the first broker of the process starts, and after [`Self::start_over`] has emptied the data directory.
     ///
     /// # Errors
     /// The data directory cannot be written.
@@ -56,8 +94,7 @@ impl Supervisor {
             return Ok(());
         }
         // A node that knows its peers asks them.
-        let knows_peers = own.peers.len() > 1 || config.cluster.discovery.is_some();
-        let former = if knows_peers { None } else { listen(&own).await };
+        let former = if knows_peers(&config, &own) { None } else { listen(&own).await };
         let Some(former) = former else {
             if let Err(error) = broker::mark_founded_on_empty_disk(data_dir, true) {
                 tracing::debug!(%error, "cannot mark the data directory as provisional");
@@ -78,6 +115,21 @@ impl Supervisor {
             broker::mark_grown(&self.config.data_dir, true).context("cannot rejoin the cluster")?;
         }
         Ok(())
+    }
+
+    /// Makes a stopped node that has received no data start like a new one. Its pending handovers stay.
+    ///
+    /// # Errors
+    /// The data directory cannot be written.
+    pub(super) async fn start_over(&self) -> anyhow::Result<()> {
+        let mut state = self.state.lock().await;
+        if !matches!(*state, State::Stopped(_)) {
+            return Ok(());
+        }
+        tracing::warn!("{ClusterDissolved}; looking for a cluster again");
+        self.erase()?;
+        *state = State::Stopped(Stored::EMPTY);
+        self.look_for_former_cluster().await
     }
 
     /// Whether the node was founded without an operator's decision.

@@ -1,11 +1,11 @@
 //! Restarts a broker that corruption or a [`Claim`] has stopped, after its data directory has been prepared. Also restarts one whose
-//! cluster time has to step back.
+//! cluster time has to step back, or whose cluster was dissolved before it was admitted.
 
 use std::convert::Infallible;
 
 use anyhow::Context as _;
 
-use super::{Claim, Done, End, State, Supervisor, spawn_with_runtime};
+use super::{Claim, ClusterDissolved, Done, End, State, Supervisor, spawn_with_runtime};
 use crate::node_settings;
 use crate::phase::Phase;
 use crate::start_errors::data_loss;
@@ -24,7 +24,7 @@ impl std::error::Error for TimeSuperseded {}
 
 /// Whether the supervisor tries to start another broker after this error.
 pub(crate) fn is_restartable(error: &anyhow::Error) -> bool {
-    data_loss(error).is_some() || error.is::<Claim>() || error.is::<TimeSuperseded>()
+    data_loss(error).is_some() || error.is::<Claim>() || error.is::<ClusterDissolved>() || error.is::<TimeSuperseded>()
 }
 
 impl Supervisor {
@@ -56,6 +56,9 @@ impl Supervisor {
     pub(super) async fn repair(&self, error: anyhow::Error) -> anyhow::Result<()> {
         if let Some(Claim(former)) = error.downcast_ref() {
             return self.give_way_to(former).await;
+        }
+        if error.is::<ClusterDissolved>() {
+            return self.start_over().await;
         }
         if error.is::<TimeSuperseded>() {
             tracing::warn!("{error}; restarting to adopt their time, which closes all client connections");
