@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use cluster::MemberId;
-use inboxes::{Event, Request, ShardSlot};
+use inboxes::{Connections, Event, Request, ShardSlot};
 use queue::{Batch, Effect, Op, Reply, Shard};
 use rustc_hash::FxHashMap;
 
@@ -158,10 +158,12 @@ pub(crate) fn receive(
             std::mem::replace(forwarder, Session { session, incarnation, last_accepted, ..Session::default() })
                 .connections;
         let named: BTreeSet<u64> = holdings.iter().map(|holding| holding.consumer.connection).collect();
-        forget(&before.difference(&named).copied().collect(), shard, connections, effects);
-        // Answers of this leader may have been lost.
-        let known = before.intersection(&named).copied().collect();
+        // Answers of this leader may have been lost, so a connection without holdings can be waiting for its first consumer.
+        let (known, ended): (BTreeSet<u64>, BTreeSet<u64>) =
+            before.into_iter().partition(|it| named.contains(it) || is_of_incarnation(*it, incarnation));
+        forget(&ended, shard, connections, effects);
         shard.forget_unnamed(&known, &holdings);
+        known.difference(&named).for_each(|&connection| connections.unregister(connection));
         for &connection in &named {
             register(connections, from, connection);
             connections.forget_credits(connection);
@@ -242,6 +244,11 @@ pub(crate) fn suspend(
     forget(&std::mem::take(&mut forwarder.connections), shard, connections, effects);
 }
 
+/// Whether a connection was opened by this incarnation of its node. Its reserved ID has all lower bits set.
+fn is_of_incarnation(connection: u64, incarnation: u64) -> bool {
+    connection | Connections::reserved_id(0) == Connections::reserved_id(incarnation)
+}
+
 fn forget(ended: &BTreeSet<u64>, shard: &mut Shard, connections: &mut ShardConnections, effects: &mut Vec<Effect>) {
     shard.forget_connections(ended, effects);
     ended.iter().for_each(|&connection| connections.unregister(connection));
@@ -257,7 +264,7 @@ fn register(connections: &mut ShardConnections, from: MemberId, connection: u64)
 
 #[cfg(test)]
 mod tests {
-    use queue::{Attempts, Delivery, Message, Sequence};
+    use queue::{Attempts, ConsumerId, ConsumerSpec, Delivery, Message, Sequence, Settings};
 
     use super::*;
     use crate::test_support::{CONSUMER, QUEUE, member};
@@ -296,6 +303,27 @@ mod tests {
             assert_eq!(connections.sessions.is_repeated(&batch), is_repeated);
             suspend(from, &mut shard, &mut connections, &mut effects);
             assert!(!connections.has(5));
+        }
+    }
+
+    #[test]
+    fn an_auto_delete_queue_outlives_a_lost_reply_to_its_first_consumer() {
+        // Only a restart of the node proves that the consumer has ended.
+        for (next_incarnation, is_kept) in [(1, true), (2, false)] {
+            let (mut shard, mut connections, mut effects) =
+                (Shard::new(), ShardConnections::new(crate::connections::Disk::Remote), Vec::new());
+            let hello = |run| Request::Hello { run, term: None, holdings: Vec::new(), credits: Vec::new() };
+            let connection = Connections::reserved_id(1) - 1;
+            receive(member(2), 1, hello(1), &mut shard, &mut connections, &mut effects);
+            let batch = Request::Batch(Batch { connection, number: 1, ..Batch::default() });
+            receive(member(2), 1, batch, &mut shard, &mut connections, &mut effects);
+            let create = Op::Create { queue: QUEUE, settings: Settings { auto_delete: true, ..Settings::default() } };
+            let (consumer, spec) = (ConsumerId { connection, local: 1 }, ConsumerSpec::default());
+            for op in [create, Op::Attach { queue: QUEUE, consumer, spec, token: None }] {
+                shard.execute(connection, op, &mut connections, &mut effects);
+            }
+            receive(member(2), 2, hello(next_incarnation), &mut shard, &mut connections, &mut effects);
+            assert_eq!(shard.queue(QUEUE).map(|queue| queue.counts().consumers), is_kept.then_some(0));
         }
     }
 
