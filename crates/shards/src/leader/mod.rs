@@ -209,7 +209,7 @@ impl Leader {
     /// Ends the term, and discards its uncommitted decisions. The forwarders resend their batches to the next leader.
     pub(crate) fn step_down(mut self, cx: &mut Context<'_, impl Environment>) {
         self.dispatch(cx);
-        cx.queues.revive_ended();
+        // The deleted queues are left out. Their consumers were cancelled, and settlements no longer reach them.
         let mut own = cx.queues.holdings();
         own.retain(|holding| cx.connections.is_local(holding.consumer.connection));
         cx.forwarder.resume_forwarding(own, self.next_own);

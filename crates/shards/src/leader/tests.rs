@@ -640,3 +640,16 @@ fn an_auto_delete_queue_outlives_the_consumer_of_a_stopping_node_that_ends_after
         assert_eq!(it.queues.queue(QUEUE).is_some(), is_draining);
     }
 }
+
+#[test]
+fn a_consumer_that_an_uncommitted_deletion_has_cancelled_is_not_adopted() {
+    let mut it = Fixture::new(None);
+    it.connections.register(inboxes::ConnectionHandle::new(topology::ConnectionId(CONNECTION)));
+    let delete = Op::Delete { queue: QUEUE, if_unused: false, if_empty: false, token: None };
+    for op in [consume(), delete] {
+        it.queues.execute(CONNECTION, op, &mut it.connections, &mut it.effects);
+    }
+    assert!(it.queues.is_ended(QUEUE));
+    it.fail_over();
+    assert_eq!(it.queues.queue(QUEUE).map(|queue| queue.counts().consumers), Some(0));
+}
