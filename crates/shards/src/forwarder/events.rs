@@ -176,8 +176,8 @@ impl Forwarder {
     }
 
     /// Passes on the deliveries without acknowledgement among the events of an earlier session. They have left their queues and are not repeated.
-    pub(super) fn deliver_settled(&mut self, events: Vec<(u64, Event)>, connections: &mut ShardConnections) {
-        for (_, event) in events {
+    pub(crate) fn deliver_settled(&mut self, events: Vec<(u64, Event)>, connections: &mut ShardConnections) {
+        for (_, event) in self.keep_unclaimed(events) {
             if let Event::Deliver(delivery) = event
                 && let Some(held) = self.held.get(&(delivery.consumer, delivery.queue))
                 && held.spec.is_some_and(|spec| spec.no_ack)
@@ -185,6 +185,25 @@ impl Forwarder {
                 self.deliver(delivery, connections);
             }
         }
+    }
+
+    /// Keeps the deliveries of an earlier session that must wait for the reply to their consumer's attach. Returns the other events.
+    pub(crate) fn keep_unclaimed(&mut self, mut events: Vec<(u64, Event)>) -> Vec<(u64, Event)> {
+        let attaching = self.requests.values().filter_map(|(_, request)| match *request {
+            PendingRequest::Attach(consumer, queue, spec) if spec.no_ack => Some((consumer, queue)),
+            _ => None,
+        });
+        let attaching: BTreeSet<(ConsumerId, QueueId)> = attaching.collect();
+        self.unclaimed.extend(events.extract_if(
+            ..,
+            |(_, event)| matches!(event, Event::Deliver(it) if attaching.contains(&(it.consumer, it.queue))),
+        ));
+        events
+    }
+
+    /// Removes the deliveries that [`Self::keep_unclaimed`] has kept. The caller handles them as late events again.
+    pub(crate) fn take_unclaimed(&mut self) -> Vec<(u64, Event)> {
+        std::mem::take(&mut self.unclaimed)
     }
 
     /// Applies a reply to the holdings.

@@ -150,6 +150,9 @@ pub(crate) struct Forwarder {
     held: BTreeMap<(ConsumerId, QueueId), Held>,
     /// Consumers whose detachment was sent and is not done. The leader requeues their late deliveries, so these are not recorded as held.
     detaching: BTreeSet<(ConsumerId, QueueId)>,
+    /// Late deliveries of an earlier session for consumers without acknowledgement whose attach is unanswered. They have left their queues.
+    /// That session's delivery window bounds them.
+    unclaimed: Vec<(u64, Event)>,
     /// By connection.
     unreported: FxHashMap<u64, Unreported>,
     /// The connections for which a withheld report may have become possible in this turn.
@@ -183,6 +186,7 @@ impl Forwarder {
             requests: FxHashMap::default(),
             held: BTreeMap::new(),
             detaching: BTreeSet::new(),
+            unclaimed: Vec::new(),
             unreported: FxHashMap::default(),
             resumed: Vec::new(),
             surplus: BTreeMap::new(),

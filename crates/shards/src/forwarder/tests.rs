@@ -183,3 +183,25 @@ fn a_change_of_leader_keeps_the_messages_of_closed_connections() {
     it.forwarder.limit_messages(None, &it.connections);
     assert_eq!(it.forwarder.pending_from(0).len(), 3);
 }
+
+#[test]
+fn late_deliveries_without_acknowledgement_wait_for_the_next_leaders_reply() {
+    let mut it = Fixture::new();
+    let (consumer, spec) =
+        (ConsumerId { local: 2, ..CONSUMER }, ConsumerSpec { no_ack: true, ..ConsumerSpec::default() });
+    it.submit([Op::Attach { queue: QUEUE, consumer, spec, token: Some(TOKEN) }]);
+    let old_session = it.node.session.get();
+    it.connect(Some(2));
+    let attached = || Event::Reply { token: TOKEN, reply: Reply::Attached { arrival: 2 } };
+    let Event::Deliver(late) = delivery(7) else { unreachable!() };
+    let events = vec![(CONNECTION, attached()), (CONNECTION, Event::Deliver(Delivery { consumer, ..late }))];
+    it.forwarder.receive(member(1), old_session, events, &mut it.connections, &&it.node);
+    let retry = |it: &mut Fixture| {
+        let unclaimed = it.forwarder.take_unclaimed();
+        it.forwarder.deliver_settled(unclaimed, &mut it.connections);
+        it.receive([])
+    };
+    assert!(retry(&mut it).is_empty());
+    assert!(matches!(it.receive([attached()])[..], [Event::Reply { .. }]));
+    assert!(matches!(retry(&mut it)[..], [Event::Deliver(Delivery { sequence: Sequence(7), redelivered: true, .. })]));
+}

@@ -48,7 +48,9 @@ impl ShardTask {
             (ShardInput::FromLeader { from, session, mut events }, replica) => {
                 events.iter_mut().for_each(|(_, event)| share_message(event, &self.context));
                 match replica.as_ref().filter(|replica| replica.is_leader()) {
-                    Some(replica) => replica.deliver_settled(events, &mut clients.connections),
+                    Some(replica) => {
+                        replica.deliver_settled(clients.forwarder.keep_unclaimed(events), &mut clients.connections);
+                    }
                     None => clients.forwarder.receive(from, session, events, &mut clients.connections, &env),
                 }
             }
@@ -133,6 +135,22 @@ impl ShardTask {
         if let Some(done) = self.detached.take_if(|_| !clients.forwarder.has_pending_detach()) {
             let _ = done.send(());
         }
+        self.deliver_unclaimed();
+    }
+
+    /// Passes on the late deliveries whose consumers have been told that they are attached.
+    fn deliver_unclaimed(&mut self) {
+        let Clients { forwarder, connections, .. } = &mut self.clients;
+        // A turn on the log thread can leave a reply to the task.
+        let events = if connections.is_inline { Vec::new() } else { forwarder.take_unclaimed() };
+        if events.is_empty() {
+            return;
+        }
+        match self.replica.as_ref().filter(|replica| replica.is_leader()) {
+            Some(replica) => replica.deliver_settled(forwarder.keep_unclaimed(events), connections),
+            None => forwarder.deliver_settled(events, connections),
+        }
+        connections.flush_local();
     }
 }
 
