@@ -6,7 +6,7 @@ pub(crate) mod remote_memory;
 use std::sync::Arc;
 
 use cluster::MemberId;
-use inboxes::{ClientInput, Event, ReplicaInput, ShardInput, ShardSlot};
+use inboxes::{ClientInput, Connections, Event, ReplicaInput, ShardInput, ShardSlot};
 use queue::{Batch, Delivery, GetReply, Reply};
 use tokio::sync::oneshot;
 
@@ -92,7 +92,10 @@ impl ShardTask {
             }
             ClientInput::OpsOfEpoch(epoch, _) if epoch < connections.epoch => {}
             ClientInput::Ops(ops) | ClientInput::OpsOfEpoch(_, ops) => {
-                forwarder.submit(Batch { ops, ..Batch::default() })
+                // An in-memory shard finds the node for a completion by the connection, so two nodes must not use the same one.
+                let is_durable = self.context.table().shard_id(self.slot).is_some();
+                let connection = if is_durable { 0 } else { Connections::reserved_id(forwarder.incarnation()) };
+                forwarder.submit(Batch { connection, ops, ..Batch::default() })
             }
             ClientInput::Register(handle) => connections.register(handle),
             ClientInput::Unregister(connection) => self.unregister(connection),
