@@ -114,18 +114,19 @@ impl Planner<'_> {
 
     /// Whether the records assign the replicas. Otherwise every member copies every shard at once, whatever its disk space.
     pub fn is_partial(&self) -> bool {
-        self.members.len() > self.factor || self.lacks_room_for_raised_factor()
+        self.members.len() > self.factor || self.lacks_room_for_all_shards()
     }
 
-    /// Whether a node cannot store the shards that it lacks. The result is `false` after the removal of a replica's node, because
-    /// lost replicas must not wait for the margin of a move.
-    fn lacks_room_for_raised_factor(&self) -> bool {
+    /// Whether a node cannot store the shards that it lacks. The result is `false` if a removal has left fewer nodes than the factor,
+    /// because a shard can then be down to one replica, which must not wait for the margin of a move.
+    fn lacks_room_for_all_shards(&self) -> bool {
         let records = || self.rules.shards.iter().filter(|(_, record)| !record.next.is_empty());
         let missing_bytes = |node: MemberId| {
             let missing = records().filter(|(_, record)| !record.replicas.contains(&node));
             missing.filter_map(|(group, _)| self.reports.get(group)).fold(0, |sum, it| it.bytes.saturating_add(sum))
         };
-        records().all(|(_, record)| record.replicas.iter().all(|node| self.members.contains(node)))
+        let has_lost_replica = records().any(|(_, it)| it.replicas.iter().any(|node| !self.members.contains(node)));
+        (self.members.len() == self.factor || !has_lost_replica)
             && self.members.iter().any(|node| !self.fits(*node, missing_bytes(*node)))
     }
 

@@ -230,6 +230,19 @@ fn a_factor_that_is_raised_to_the_number_of_nodes_waits_for_disk_space() {
 }
 
 #[test]
+fn a_removal_that_leaves_as_many_nodes_as_the_factor_waits_for_disk_space() {
+    let mut model = Model::new(4, 3, 13);
+    model.converge();
+    model.room.insert(member(1), 1999);
+    model.members.pop();
+    (0..200).for_each(|round| model.step(round == 0));
+    assert_eq!(model.counts(true), [9, 12, 12]);
+    model.room.clear();
+    model.converge();
+    assert!(model.rules.shards.values().all(|record| *record == ShardRecord::default()));
+}
+
+#[test]
 fn no_running_replica_is_given_up_while_a_remaining_one_lags() {
     let mut model = Model::new(5, 3, 8);
     model.reports.values_mut().for_each(|report| report.lagging = vec![member(1)]);
