@@ -28,11 +28,12 @@ const FIRST_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The longest pause, unless an attempt takes longer. It bounds the delay after an alarm has cleared.
 const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(16);
 
-/// Backs up a stopped node. The broker runs for that, without clients, shovels or peers.
+/// Backs up a stopped node. The broker runs for that, without clients, shovels or peers. Returns `false`, and keeps no backup, if the node
+/// turns out to have admitted another member.
 ///
 /// # Errors
 /// The broker cannot start, the backup cannot be written, or it lacks messages and the operator has not accepted that.
-pub(crate) async fn export(config: &Config) -> anyhow::Result<()> {
+pub(crate) async fn export(config: &Config) -> anyhow::Result<bool> {
     let mut settings = node_settings::settings(config)?;
     if let Some(own) = &mut settings.cluster {
         own.listen = Some((Ipv4Addr::LOCALHOST, 0).into());
@@ -45,17 +46,20 @@ pub(crate) async fn export(config: &Config) -> anyhow::Result<()> {
         transfer(&broker, Transfer::Backup, move |socket| backup::export(&path, socket)).await
     };
     let exported = exported.await;
+    let is_alone = broker.admin().other_members().is_empty();
     broker.node().close().await;
     let missing = exported?;
     // A read error can be transient, so only the operator can give up these messages.
-    if missing > 0 && !config.accept_damage {
+    let is_complete = missing == 0 || config.accept_damage;
+    if !is_alone || !is_complete {
         // A later `force_reset` would move the backup to a retired directory, and the node would merge its outdated messages.
         std::fs::remove_file(config.data_dir.join(HANDOVER)).context("cannot delete the incomplete backup")?;
-        anyhow::bail!(
-            "{missing} messages are corrupt or unreadable; to hand over the others, start the node once with --accept-damage"
-        );
     }
-    Ok(())
+    anyhow::ensure!(
+        is_complete || !is_alone,
+        "{missing} messages are corrupt or unreadable; to hand over the others, start the node once with --accept-damage"
+    );
+    Ok(is_alone)
 }
 
 /// Merges the pending backups into the broker's cluster.

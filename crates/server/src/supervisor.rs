@@ -472,8 +472,11 @@ impl Supervisor {
         self.phase.send_replace(Phase::Stopped);
         stop.send_replace(true);
         let ended = ended.await;
-        // Clients could add data until their connections closed.
+        // Clients could add data until their connections closed, and other nodes could join.
         if let Ok(Ok(Some(last))) = &ended {
+            if stored.others.is_empty() {
+                stored.others.clone_from(&last.others);
+            }
             stored.durable_queues = stored.durable_queues.max(last.durable_queues);
             stored.has_messages |= last.has_messages;
         }

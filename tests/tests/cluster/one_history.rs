@@ -10,7 +10,7 @@ use warrenmq_tests::clock::FakeClock;
 use warrenmq_tests::cluster::{Cluster, free_address};
 use warrenmq_tests::methods::queue_declare;
 use warrenmq_tests::mqtt::{self, Connect, Publish, number_property};
-use warrenmq_tests::{Node, Setup, Starting, Wire, With, eventually};
+use warrenmq_tests::{Node, PATIENCE, Setup, Starting, Wire, With, eventually};
 
 use crate::{catch_up_and_repair, clocks};
 
@@ -199,6 +199,39 @@ fn a_listed_node_starts_over_if_the_cluster_that_it_was_joining_is_dissolved() {
     assert!(c.log().contains("the cluster that this node was joining no longer exists"), "{}", c.log());
     await_complete(cluster.node(a), 3);
     Wire::open(&c).has_ready("q", 3);
+}
+
+#[test]
+fn a_provisional_node_admits_no_member_while_it_gives_way() {
+    let (directory, [mut a, mut b, mut c]) = joined_nodes(true);
+    [&mut a, &mut b, &mut c].into_iter().for_each(Node::kill);
+    fs::remove_dir_all(c.data_dir()).expect("the data directory exists");
+    let c = Node::start_as(c.setup().clone());
+    fill(&c, 3);
+    let mut setup = Setup { data_dir: Some(directory.path().join("late")), ..c.setup().clone() };
+    (setup.arguments[1], setup.arguments[3]) = ("late@localhost".into(), free_address().to_string().into());
+    let mut late = Node::start_as(setup);
+    let address = c.setup().arguments[3].to_str().expect("it is an address");
+    for words in [&["stop_app"][..], &["reset"], &["join_cluster", address]] {
+        late.ctl_ok(words);
+    }
+    late.kill();
+    let mut listed = Setup { ready_timeout: Some(2 * PATIENCE), ..late.setup().clone() };
+    let entry =
+        |node: &Node| format!("{}={}", node.setup().arguments[1].display(), node.setup().arguments[3].display());
+    listed.arguments.extend(["--peers".into(), [&a, &b, &c, &late].map(entry).join(",").into()]);
+
+    // This client does not answer the close, so the node takes five seconds to stop.
+    let _idle = Wire::open(&c);
+    let returning = [&a, &b].map(|node| Starting::begin(node.setup().clone()));
+    eventually("the node gives way", || c.log().contains("stopping: closing listeners"));
+    let late = Starting::begin(listed);
+    let [a, _b] = returning.map(|node| node.end().unwrap_or_else(|refusal| panic!("{}", refusal.reason())));
+    eventually("the handover is complete", || c.log().contains("handed over the definitions and messages"));
+    Wire::open(&a).has_ready("q", 3);
+    let late = late.end().unwrap_or_else(|refusal| panic!("{}", refusal.reason()));
+    assert!(late.log().contains("the cluster that this node was joining no longer exists"), "{}", late.log());
+    await_complete(&a, 4);
 }
 
 #[test]

@@ -155,6 +155,7 @@ impl Driver {
             Ok(Ok((reader, writer, established))) if established.is_cli => {
                 remote_commands::accept(peer, reader, writer, established);
             }
+            Ok(Ok(_)) if self.membership.is_giving_way() => {}
             Ok(Ok((.., established))) if established.node == local.node => {
                 self.membership.duplicate_found(established.name);
                 tokio::time::sleep(HANDSHAKE_TIMEOUT / 5).await;

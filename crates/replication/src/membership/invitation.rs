@@ -84,6 +84,11 @@ impl Membership {
         self.former_cluster.receiver_count() > 0 && (1..=most_members).contains(&self.peers.members().len())
     }
 
+    /// Whether this node is about to leave its cluster for another one. No node may join it or give way to it any more.
+    pub(crate) fn is_giving_way(&self) -> bool {
+        self.is_giving_way.load(Ordering::Acquire)
+    }
+
     /// Reports a caller's cluster to the subscriber if this node has to join it. Returns whether it did.
     pub(crate) fn offer_former_cluster(&self, former: FormerCluster) -> bool {
         former.takes_precedence_over(self).then(|| self.former_cluster.send_replace(Some(former))).is_some()
@@ -93,6 +98,7 @@ impl Membership {
         self.is_unused.store(is_unused, Ordering::Release);
         let mut found = self.former_cluster.subscribe();
         let found = found.wait_for(Option::is_some).await.ok().and_then(|found| found.clone());
+        self.is_giving_way.store(true, Ordering::Release);
         let leaves_peers = self.peers.has_met_peers() || !self.others().is_empty();
         FormerCluster { leaves_peers, ..found.expect("the sender lives as long as the cluster") }
     }

@@ -74,6 +74,8 @@ pub struct Membership {
     former_cluster: watch::Sender<Option<FormerCluster>>,
     /// The subscriber of `former_cluster` has never served a client.
     is_unused: AtomicBool,
+    /// That subscriber has received a cluster, and stops the broker.
+    is_giving_way: AtomicBool,
     /// See [`Self::recovered_cluster`].
     recovered_cluster: watch::Sender<Option<FormerCluster>>,
 }
@@ -99,6 +101,7 @@ impl Membership {
             dismissal: watch::Sender::default(),
             former_cluster: watch::Sender::default(),
             is_unused: AtomicBool::new(false),
+            is_giving_way: AtomicBool::new(false),
             recovered_cluster: watch::Sender::default(),
         })
     }

@@ -182,7 +182,7 @@ impl Supervisor {
             self.retire("rejoining")?;
         } else {
             let exported = spawn_with_runtime(move |runtime| runtime.block_on(handover::export(&config)));
-            exported.await.context("the broker panicked")?.with_context(|| {
+            let is_alone = exported.await.context("the broker panicked")?.with_context(|| {
                 format!(
                     "this node started a provisional cluster on an empty disk, and cannot export its data for the cluster of {other}, which \
                      lists it. Its data is unchanged. Remove the cause and start it again. To run it separately, remove it from \
@@ -191,6 +191,10 @@ impl Supervisor {
                     this = self.config.node_name,
                 )
             })?;
+            if !is_alone {
+                tracing::warn!("another node has joined this one meanwhile, so it stays in its cluster");
+                return Ok(());
+            }
             broker::retire(dir).with_context(|| format!("cannot move the data in {}", dir.display()))?;
         }
         *state = State::Stopped(Stored::EMPTY);
