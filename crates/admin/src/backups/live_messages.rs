@@ -542,7 +542,9 @@ impl Admin {
                 own.iter().map(|it| it.live.count() - decisions.plan.remaining(it, decisions.report).0).sum();
             let is_only_restored =
                 |counts| total(&counts) == 0 || (total(&counts) == restored && counts.consumers == 0);
-            if current.is_some_and(|current| is_only_restored(current.counts)) {
+            let has_no_live_messages = current.is_some_and(|current| is_only_restored(current.counts));
+            // The limit can already have dropped messages of an interrupted restore.
+            if has_no_live_messages || restored > 0 {
                 let excess = own.iter().filter(|it| drops_head(limits, (it.live.count(), decisions.plan.bytes_of(it))));
                 if decisions.plan.if_exists == IfExists::Merge {
                     // A handover deletes its backup unless a problem is reported.
@@ -552,9 +554,10 @@ impl Admin {
                     let warn = |entry| format!("warning: {entry} can drop restored messages at its length limit");
                     decisions.report.notes.extend(excess.map(warn));
                 }
-                continue;
             }
-            if current.is_some_and(|current| !exceeds(limits, size_with(&current, all_incoming))) {
+            if has_no_live_messages
+                || current.is_some_and(|current| !exceeds(limits, size_with(&current, all_incoming)))
+            {
                 continue;
             }
             // A queue that rejects publishes stays within its limit, except for its own restored messages.
