@@ -60,8 +60,8 @@ fn run(endpoint: &Endpoint, words: &[&str], path: &Path, timeout: Duration) -> b
     }
     let _ = child.kill();
     // A fault can leave the restore of an earlier round unfinished. A backup reports that, but has the messages of this round.
-    // A backup that reports corrupt messages can lack them.
+    // A backup that reports corrupt messages or unavailable queues can lack them.
     let output = child.wait_with_output().expect("it is a child");
-    let omits_messages = String::from_utf8_lossy(&output.stderr).contains("corrupt");
+    let omits_messages = String::from_utf8_lossy(&output.stderr).contains("the backup lacks");
     output.status.success() || output.status.code() == Some(EXIT_INCOMPLETE) && !omits_messages
 }
