@@ -336,10 +336,13 @@ impl Forwarder {
         let holdings = self.holdings();
         // The others are not attached yet. Their credit is sent with their `Op::Attach`.
         let attached: BTreeSet<ConsumerId> = holdings.iter().map(|holding| holding.consumer).collect();
-        links.retain(|consumer| attached.contains(consumer));
+        let leaving = self.leaving_consumers();
+        links.retain(|consumer| attached.contains(consumer) && !leaving.contains(consumer));
         links.sort_unstable();
-        let credits =
+        let mut credits: Vec<(ConsumerId, u32)> =
             links.into_iter().filter_map(|it| Some((it, self.credit_limit(leader, it, transport)?))).collect();
+        // Their detachments can wait behind uncommitted messages. No client would receive what the leader delivers meanwhile.
+        credits.extend(leaving.into_iter().filter(|_| transport.enforces_credit(leader)).map(|consumer| (consumer, 0)));
         let term = term.filter(|_| transport.checks_term(leader));
         let hello = Request::Hello { run: self.incarnation, term, holdings, credits };
         transport.send(leader, self.session, hello);
@@ -354,6 +357,24 @@ impl Forwarder {
         for connection in ended {
             transport.send(leader, self.session, Request::Ended { connection });
         }
+    }
+
+    /// The attached consumers that a pending op ends.
+    fn leaving_consumers(&self) -> BTreeSet<ConsumerId> {
+        let (mut detached, mut abandoned) = (BTreeSet::new(), BTreeSet::new());
+        for PendingBatch { number, batch } in &self.pending {
+            for op in &batch.ops {
+                match *op {
+                    Op::Detach { consumer, .. } if self.is_unanswered(*number, batch.connection, op) => {
+                        detached.insert(consumer);
+                    }
+                    Op::Abandon => _ = abandoned.insert(batch.connection),
+                    _ => {}
+                }
+            }
+        }
+        let attached = self.held.iter().filter(|(_, held)| held.spec.is_some()).map(|((consumer, _), _)| *consumer);
+        attached.filter(|it| detached.contains(it) || abandoned.contains(&it.connection)).collect()
     }
 
     /// Drops the unanswered requests of clients that are gone, so that a delete or purge that timed out does not take effect later.

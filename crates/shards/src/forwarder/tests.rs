@@ -205,3 +205,15 @@ fn late_deliveries_without_acknowledgement_wait_for_the_next_leaders_reply() {
     assert!(matches!(it.receive([attached()])[..], [Event::Reply { .. }]));
     assert!(matches!(retry(&mut it)[..], [Event::Deliver(Delivery { sequence: Sequence(7), redelivered: true, .. })]));
 }
+
+#[test]
+fn a_consumer_whose_end_is_pending_has_no_credit_in_a_new_session() {
+    let detach = Op::Detach { queue: QUEUE, consumer: CONSUMER, requeue: true, is_bulk_close: false, token: None };
+    for (op, expected) in [(publish(9), &[][..]), (detach, &[(CONSUMER, 0)][..]), (Op::Abandon, &[(CONSUMER, 0)][..])] {
+        let mut it = Fixture::new();
+        it.submit([op]);
+        let requests = it.connect(Some(2));
+        let [Request::Hello { holdings, credits, .. }, ..] = &requests[..] else { panic!("{requests:?}") };
+        assert_eq!((holdings.len(), &credits[..]), (1, expected));
+    }
+}
