@@ -125,9 +125,12 @@ impl Planner<'_> {
             let missing = records().filter(|(_, record)| !record.replicas.contains(&node));
             missing.filter_map(|(group, _)| self.reports.get(group)).fold(0, |sum, it| it.bytes.saturating_add(sum))
         };
+        // A node that is down reports no space, and would copy everything when it returns.
+        let may_lack_room =
+            |node: MemberId, bytes: u64| !self.fits(node, bytes) || (bytes > 0 && !self.connected.contains(&node));
         let has_lost_replica = records().any(|(_, it)| it.replicas.iter().any(|node| !self.members.contains(node)));
         (self.members.len() == self.factor || !has_lost_replica)
-            && self.members.iter().any(|node| !self.fits(*node, missing_bytes(*node)))
+            && self.members.iter().any(|node| may_lack_room(*node, missing_bytes(*node)))
     }
 
     /// Records a move that the shard's leader has committed.

@@ -237,7 +237,12 @@ fn a_removal_that_leaves_as_many_nodes_as_the_factor_waits_for_disk_space() {
     model.members.pop();
     (0..200).for_each(|round| model.step(round == 0));
     assert_eq!(model.counts(true), [9, 12, 12]);
+    // The node's space is unknown while it restarts.
     model.room.clear();
+    model.down.insert(member(1));
+    (0..20).for_each(|_| model.step(false));
+    assert_eq!(model.counts(true), [9, 12, 12]);
+    model.down.clear();
     model.converge();
     assert!(model.rules.shards.values().all(|record| *record == ShardRecord::default()));
 }
