@@ -44,8 +44,8 @@ impl FormerCluster {
         Some(Self { node, is_member, is_recovered: false, leaves_peers: false, id, contacts, has_met_peers })
     }
 
-    /// Whether `own` has to join this cluster. Of two nodes that have always run alone and list each other, exactly one gives way. A node
-    /// that has had peers is not provisional, even if it is the last member of its cluster.
+    /// Whether `own` has to join this cluster. Of two nodes that have always run alone and list each other, at most one gives way. A node
+    /// that has had peers is not provisional, even if it is the last member of its cluster. Neither is one that was given its list later.
     fn takes_precedence_over(&self, own: &Membership) -> bool {
         let is_unused = own.is_unused.load(Ordering::Acquire);
         let is_listed = own.peers.settings().peers.iter().any(|(name, _)| is_name_of(name, &self.node));
@@ -53,7 +53,9 @@ impl FormerCluster {
             (true, _) if is_unused => true,
             (true, false) => self.is_member || is_listed && own.formation.is_formed_without_peers(),
             (_, true) => false,
-            (false, false) => is_listed && self.node < own.peers.settings().name,
+            (false, false) => {
+                is_listed && own.formation.is_formed_without_peers() && self.node < own.peers.settings().name
+            }
         }
     }
 
