@@ -336,7 +336,7 @@ impl Forwarder {
         let holdings = self.holdings();
         // The others are not attached yet. Their credit is sent with their `Op::Attach`.
         let attached: BTreeSet<ConsumerId> = holdings.iter().map(|holding| holding.consumer).collect();
-        let leaving = self.leaving_consumers();
+        let leaving = self.leaving_consumers(connections);
         links.retain(|consumer| attached.contains(consumer) && !leaving.contains(consumer));
         links.sort_unstable();
         let mut credits: Vec<(ConsumerId, u32)> =
@@ -359,8 +359,8 @@ impl Forwarder {
         }
     }
 
-    /// The attached consumers that a pending op ends.
-    fn leaving_consumers(&self) -> BTreeSet<ConsumerId> {
+    /// The attached consumers that a pending op ends, or whose client is gone.
+    fn leaving_consumers(&self, connections: &ShardConnections) -> BTreeSet<ConsumerId> {
         let (mut detached, mut abandoned) = (BTreeSet::new(), BTreeSet::new());
         for PendingBatch { number, batch } in &self.pending {
             for op in &batch.ops {
@@ -374,15 +374,15 @@ impl Forwarder {
             }
         }
         let attached = self.held.iter().filter(|(_, held)| held.spec.is_some()).map(|((consumer, _), _)| *consumer);
-        attached.filter(|it| detached.contains(it) || abandoned.contains(&it.connection)).collect()
+        let is_gone = |connection: u64| abandoned.contains(&connection) || !has_client(connections, connection);
+        attached.filter(|it| detached.contains(it) || is_gone(it.connection)).collect()
     }
 
-    /// Drops the unanswered requests of clients that are gone, so that a delete or purge that timed out does not take effect later.
+    /// Drops the unanswered requests of clients that are gone, so that a delete or purge that timed out does not take effect later. A late
+    /// attach would delete an auto-delete queue, because its detachment follows.
     fn withdraw_abandoned(&mut self, connections: &ShardConnections) {
         self.requests.retain(|(connection, _), (_, request)| {
-            let is_awaited =
-                connections.local_handle(*connection).is_some_and(|it| !it.is_released.load(Ordering::SeqCst));
-            is_awaited || matches!(request, PendingRequest::Attach(..) | PendingRequest::Detach(..))
+            has_client(connections, *connection) || matches!(request, PendingRequest::Detach(..))
         });
     }
 
@@ -591,6 +591,11 @@ impl Forwarder {
         self.surplus.clear();
         self.unreported.clear();
     }
+}
+
+/// Whether the client of one of this node's connections is still connected, as far as the node knows.
+fn has_client(connections: &ShardConnections, connection: u64) -> bool {
+    connections.local_handle(connection).is_some_and(|it| !it.is_released.load(Ordering::SeqCst))
 }
 
 /// The token of an op's reply.

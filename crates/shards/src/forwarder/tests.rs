@@ -217,3 +217,15 @@ fn a_consumer_whose_end_is_pending_has_no_credit_in_a_new_session() {
         assert_eq!((holdings.len(), &credits[..]), (1, expected));
     }
 }
+
+#[test]
+fn a_client_that_is_gone_gets_no_credit_and_no_new_consumer_in_a_new_session() {
+    let mut it = Fixture::new();
+    let consumer = ConsumerId { local: 2, ..CONSUMER };
+    it.submit([Op::Attach { queue: QUEUE, consumer, spec: ConsumerSpec::default(), token: Some(TOKEN) }]);
+    it.client.is_released.store(true, Ordering::SeqCst);
+    let requests = it.connect(Some(2));
+    let [Request::Hello { credits, .. }, Request::Batch(batch)] = &requests[..] else { panic!("{requests:?}") };
+    assert_eq!(credits[..], [(CONSUMER, 0)]);
+    assert!(batch.ops.is_empty(), "{batch:?}");
+}
