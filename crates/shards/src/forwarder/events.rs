@@ -194,10 +194,14 @@ impl Forwarder {
             _ => None,
         });
         let attaching: BTreeSet<(ConsumerId, QueueId)> = attaching.collect();
-        self.unclaimed.extend(events.extract_if(
-            ..,
-            |(_, event)| matches!(event, Event::Deliver(it) if attaching.contains(&(it.consumer, it.queue))),
-        ));
+        self.unclaimed.extend(events.extract_if(.., |(_, event)| match event {
+            Event::Deliver(delivery) if attaching.contains(&(delivery.consumer, delivery.queue)) => {
+                // Deliveries of the new session can overtake it.
+                delivery.redelivered = true;
+                true
+            }
+            _ => false,
+        }));
         events
     }
 
