@@ -22,18 +22,18 @@ const MAX_SURPLUS_BYTES: usize = 8 << 20;
 impl Forwarder {
     /// Returns the events that may take effect now. See [`Probe`].
     fn withhold_after_pause(&mut self, mut events: Vec<(u64, Event)>, transport: &impl Transport) -> Vec<(u64, Event)> {
-        if self.verified_at < transport.resumed_at() {
-            self.verified_at = transport.now();
-            let withheld = self.probe.take().map(|probe| probe.withheld).unwrap_or_default();
-            self.probe = Some(Probe { number: self.next, withheld });
+        if self.verification.verified_at < transport.resumed_at() {
+            self.verification.verified_at = transport.now();
+            let withheld = self.verification.probe.take().map(|probe| probe.withheld).unwrap_or_default();
+            self.verification.probe = Some(Probe { number: self.next, withheld });
             self.submit_internal(Vec::new());
         }
-        let Some(probe) = &mut self.probe else { return events };
+        let Some(probe) = &mut self.verification.probe else { return events };
         let is_answer =
             |(_, event): &(u64, Event)| matches!(event, Event::BatchDone { number, .. } if *number == probe.number);
         let is_answered = events.iter().any(is_answer);
         probe.withheld.append(&mut events);
-        self.probe.take_if(|_| is_answered).map(|probe| probe.withheld).unwrap_or_default()
+        self.verification.probe.take_if(|_| is_answered).map(|probe| probe.withheld).unwrap_or_default()
     }
 
     /// Passes the leader's events on to the connections of this node.

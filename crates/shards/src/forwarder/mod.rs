@@ -122,6 +122,15 @@ struct Probe {
     withheld: Vec<(u64, Event)>,
 }
 
+/// Whether the current session is known to have outlasted the last pause of this node.
+#[derive(Default)]
+struct Verification {
+    /// When the session began, or was last probed.
+    verified_at: Duration,
+    /// Set while the leader's events are withheld.
+    probe: Option<Probe>,
+}
+
 /// The forwarder of a shard. While this node leads, it only numbers and keeps the batches, and the leader reads them in place.
 pub(crate) struct Forwarder {
     /// Identifies the shard in the events for connections.
@@ -132,10 +141,7 @@ pub(crate) struct Forwarder {
     leader: Option<MemberId>,
     /// The number of the current session. Events with another number are stale.
     session: u64,
-    /// When the session began, or was last probed.
-    verified_at: Duration,
-    /// Set while the leader's events are withheld.
-    probe: Option<Probe>,
+    verification: Verification,
     /// The number of the next batch. Numbers are never reused.
     next: u64,
     /// No leader has seen batches from this number on.
@@ -177,8 +183,7 @@ impl Forwarder {
             incarnation,
             leader: None,
             session: 0,
-            verified_at: Duration::ZERO,
-            probe: None,
+            verification: Verification::default(),
             next: 1,
             unseen: 1,
             unsent: 1,
@@ -316,11 +321,11 @@ impl Forwarder {
         connections: &mut ShardConnections,
         transport: &impl Transport,
     ) {
-        if let Some(probe) = self.probe.take() {
+        if let Some(probe) = self.verification.probe.take() {
             self.deliver_settled(probe.withheld, connections);
         }
         (self.leader, self.unsent) = (leader, self.next);
-        (self.session, self.verified_at) = (transport.next_session(), transport.now());
+        (self.session, self.verification.verified_at) = (transport.next_session(), transport.now());
         self.unreported.clear();
         tracing::debug!(
             shard = self.shard.index(),
@@ -428,7 +433,7 @@ impl Forwarder {
         }
         self.held.retain(|(consumer, _), _| !connections.contains(&consumer.connection));
         self.surplus.retain(|consumer, _| !connections.contains(&consumer.connection));
-        self.probe = None;
+        self.verification.probe = None;
         connections
     }
 
@@ -449,7 +454,7 @@ impl Forwarder {
         connections: &mut ShardConnections,
         transport: &impl Transport,
     ) -> Vec<Holding> {
-        if let Some(probe) = self.probe.take() {
+        if let Some(probe) = self.verification.probe.take() {
             self.deliver_settled(probe.withheld, connections);
         }
         // A leader does not serve `surplus`. Unclaimed messages become ready, and those without acknowledgement have left their queue.
@@ -586,7 +591,7 @@ impl Forwarder {
                 connections.send(consumer.connection, Event::Cancelled { consumer: consumer.local });
             }
         }
-        self.probe = None;
+        self.verification.probe = None;
         self.detaching.clear();
         self.surplus.clear();
         self.unreported.clear();
