@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use amq_protocol::protocol::confirm;
 use tempfile::TempDir;
@@ -10,7 +11,7 @@ use warrenmq_tests::clock::FakeClock;
 use warrenmq_tests::cluster::{Cluster, free_address};
 use warrenmq_tests::methods::queue_declare;
 use warrenmq_tests::mqtt::{self, Connect, Publish, number_property};
-use warrenmq_tests::{Node, PATIENCE, Setup, Starting, Wire, With, eventually};
+use warrenmq_tests::{Node, Setup, Starting, Wire, With, eventually};
 
 use crate::{catch_up_and_repair, clocks};
 
@@ -216,7 +217,7 @@ fn a_provisional_node_admits_no_member_while_it_gives_way() {
         late.ctl_ok(words);
     }
     late.kill();
-    let mut listed = Setup { ready_timeout: Some(2 * PATIENCE), ..late.setup().clone() };
+    let mut listed = Setup { ready_timeout: Some(Duration::from_secs(60)), ..late.setup().clone() };
     let entry =
         |node: &Node| format!("{}={}", node.setup().arguments[1].display(), node.setup().arguments[3].display());
     listed.arguments.extend(["--peers".into(), [&a, &b, &c, &late].map(entry).join(",").into()]);
