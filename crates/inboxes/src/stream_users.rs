@@ -15,6 +15,8 @@ pub enum Notice {
     SingleActive { subscription: u8, is_active: bool },
     /// A stream that it uses is deleted, or restarted.
     Gone(QueueId),
+    /// This node's replica of a stream has closed. Subscriptions need that replica, but publishers do not.
+    ReplicaClosed(QueueId),
 }
 
 /// The connections that use each stream.
@@ -28,6 +30,11 @@ impl StreamUsers {
     pub fn gone(&self, stream: QueueId) {
         let users = self.users.lock().remove(&stream).unwrap_or_default();
         users.into_iter().for_each(|user| user.send(Notice::Gone(stream)));
+    }
+
+    /// Notifies the users of a stream that this node's replica has closed. They stay registered.
+    pub fn replica_closed(&self, stream: QueueId) {
+        self.users.lock().get(&stream).into_iter().flatten().for_each(|user| user.send(Notice::ReplicaClosed(stream)));
     }
 
     /// A connection uses a stream from now on.

@@ -170,7 +170,7 @@ impl ReplicaState {
         ids.extend(declared.into_iter().map(|(queue, _)| queue).filter(|queue| queue.is_stream()));
         for stream in ids.into_iter().filter_map(|id| self.context.store().streams().find(id.0)) {
             if stream.close() {
-                self.context.stream_users().gone(QueueId(stream.id()));
+                self.context.stream_users().replica_closed(QueueId(stream.id()));
                 self.closed_streams.push(stream);
             }
         }
@@ -189,7 +189,8 @@ impl ReplicaState {
 
     pub(crate) fn delete_stream(&self, stream: QueueId) {
         self.context.store().streams().delete(stream.0);
-        self.context.stream_users().gone(stream);
+        let users = self.context.stream_users();
+        if self.is_stopped { users.replica_closed(stream) } else { users.gone(stream) }
     }
 
     pub(crate) fn is_moving(&self) -> bool {

@@ -307,7 +307,9 @@ impl Connection {
         for notice in notices {
             match notice {
                 Notice::SingleActive { subscription, is_active } => self.activate(subscription, is_active),
-                Notice::Gone(stream) => self.stream_is_gone(stream),
+                Notice::ReplicaClosed(stream) if self.subscriptions.all.values().all(|it| it.stream.id != stream) => {}
+                // A metadata update makes the client drop its publishers of that stream too.
+                Notice::Gone(stream) | Notice::ReplicaClosed(stream) => self.stream_is_gone(stream),
             }
         }
         any

@@ -217,6 +217,22 @@ fn check_queue_actions(node: &Node) {
 }
 
 #[test]
+fn a_stream_publisher_continues_when_its_node_loses_the_replica() {
+    let cluster = start(4, "");
+    eventually("the node leads a shard", || shards(cluster.node(EMPTY)).iter().any(|shard| shard["leader"] == "d"));
+    let arguments = table([("x-queue-type", text("stream")), ("x-queue-leader-locator", text("client-local"))]);
+    Wire::open(cluster.node(EMPTY)).call(queue_declare("s").with(|m| (m.durable, m.arguments) = (true, arguments)));
+    let mut client = StreamClient::open(cluster.node(EMPTY));
+    client.publisher(0, "writer", "s");
+    client.publish(0, &[(1, "before")]);
+    shrink(&cluster);
+    client.publish(0, &[(2, "after")]);
+    assert_eq!(client.number(&Call::QueryPublisherSequence { reference: "writer", stream: "s" }), 2);
+    Wire::open(cluster.node(0)).call(queue_delete("s"));
+    await_metadata_update(&mut client);
+}
+
+#[test]
 fn a_stream_consumer_survives_moves_and_the_failure_of_its_source() {
     let mut cluster = start(4, "");
     // A queue is created on a shard that its node leads, if the locator says so.
