@@ -78,17 +78,25 @@ pub struct Assignment {
 }
 
 impl Rules {
-    /// The placement of the groups `0..=shards`; empty if there are no nodes. `nodes` is sorted. `lost` are the nodes that have been down
+    /// The placement of the groups `0..=shards`; empty if there are no nodes. `members` is sorted. `lost` are the nodes that have been down
     /// for so long that other nodes replace them as voters.
-    pub fn assign(&self, shards: u32, nodes: &[MemberId], lost: &BTreeSet<MemberId>) -> Vec<Assignment> {
-        let active = self.without_standbys(nodes);
+    pub fn assign(&self, shards: u32, members: &[MemberId], lost: &BTreeSet<MemberId>) -> Vec<Assignment> {
+        let active = self.without_standbys(members);
         let mut led: BTreeMap<MemberId, u32> = BTreeMap::new();
         let assign = |group: GroupId| {
-            let nodes = self.partial_record(group, nodes).map_or(&active, |record| &record.next);
+            let record = self.partial_record(group, members);
+            let nodes = record.map_or(&active, |record| &record.next);
+            // A record names a removed member until its replica is rebuilt, which can wait for disk space.
+            let removed = nodes.iter().filter(|node| !members.contains(node));
+            let lost: &BTreeSet<MemberId> = &lost.iter().chain(removed).copied().collect();
             let count = self.voter_count(nodes);
             let remaining = nodes.iter().filter(|node| !lost.contains(node)).count();
-            // Three remaining nodes tolerate another failure only if they are the only voters.
-            let drops_lost = self.voters.is_none() && remaining == MIN_VOTERS;
+            // Three remaining nodes tolerate another failure only if they are the only voters. A move that adds a fourth must not
+            // return its vote to a lost node, because the group would wait for that node to catch up.
+            let drops_lost = remaining == MIN_VOTERS || remaining > MIN_VOTERS && record.is_some();
+            let is_dropped = |voter: &MemberId| {
+                drops_lost && lost.contains(voter) && (self.voters.is_none() || !members.contains(voter))
+            };
             let chosen = self.leaders.get(&group).copied().filter(|leader| nodes.contains(leader));
             let (mut voters, spare) = self.select(candidates(group, nodes, count, chosen), count);
             voters.sort_unstable();
@@ -98,7 +106,7 @@ impl Rules {
             // Group 0 holds the metadata, which carries little load.
             *led.entry(leader).or_default() += u32::from(group.0 > 0);
             self.replace_lost(&mut voters, spare, lost);
-            voters.retain(|voter| !(drops_lost && lost.contains(voter)));
+            voters.retain(|voter| !is_dropped(voter));
             voters.sort_unstable();
             let leader = if self.leads_by_number { leader_by_number(group, &voters, |_| true)? } else { leader };
             Some(Assignment { voters, leader })

@@ -61,6 +61,23 @@ fn lost_voters_are_replaced_and_the_last_three_nodes_vote_alone() {
 }
 
 #[test]
+fn removed_members_lose_their_votes_before_their_replicas_are_rebuilt() {
+    let replicas = members(1..=5);
+    let record = ShardRecord { replicas: replicas.clone(), next: replicas, ..ShardRecord::default() };
+    let rules = Rules { shards: [(GroupId(1), record)].into(), ..Rules::default() };
+    for rules in [Rules { voters: Some(5), ..rules.clone() }, rules] {
+        assert_eq!(assign(&rules, &members([1, 3, 5, 6]), &[])[1].voters, members([1, 3, 5]));
+    }
+}
+
+#[test]
+fn a_move_that_replaces_one_of_two_lost_replicas_gives_the_other_no_vote() {
+    let record = ShardRecord { replicas: members(1..=5), next: members([1, 3, 4, 5, 6]), ..ShardRecord::default() };
+    let rules = Rules { shards: [(GroupId(1), record)].into(), ..Rules::default() };
+    assert_eq!(assign(&rules, &members(1..=7), &[2, 4])[1].voters, members([1, 3, 5, 6]));
+}
+
+#[test]
 fn every_layout_of_three_zones_survives_the_loss_of_any_zone() {
     for count in 3..=7 {
         for layout in 0..3_u32.pow(count) {
