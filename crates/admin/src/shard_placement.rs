@@ -24,6 +24,8 @@ const SHRINK_TIMEOUT: Duration = Duration::from_secs(600);
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long `shrink` waits for the placement rules. A node has them within half a second after its start.
 const RULES_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a leaving node waits for the shards' sizes and the other nodes' disk space. Both are reported every second or sooner.
+const REPORTS_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The next step for a [`SpaceShortage`].
@@ -236,6 +238,64 @@ impl Admin {
             size(available)
         );
         Some(SpaceShortage { shards: waiting.len(), cause })
+    }
+
+    /// Checks that the other nodes have room for the shards of this node, which is about to leave the cluster. Its removal cannot be
+    /// undone, and would otherwise wait indefinitely.
+    ///
+    /// # Errors
+    /// A shard fits on no other node.
+    pub async fn check_room_for_leaving(&mut self) -> Result<(), AdminError> {
+        let is_large_enough = self.node.peers().members().len() > 2;
+        if !is_large_enough || self.node.peers().member_below(FeatureLevel::PARTIAL_REPLICATION).is_some() {
+            return Ok(());
+        }
+        let Some(factor) = self.replication_factor().await else { return Ok(()) };
+        let (peers, table, map) = (self.node.peers(), self.node.shards().table(), self.node.membership().shard_map());
+        let others: Vec<MemberId> =
+            map.rules().without_standbys(&peers.members()).into_iter().filter(|it| *it != peers.me()).collect();
+        // A shrunk node receives replicas only if too few others remain.
+        let mut eligible = others.clone();
+        let shrunk = StoredPlacement::read(self.node.directory()).shrunk;
+        eligible.retain(|node| !shrunk.contains(node));
+        let eligible = if eligible.len() < factor { &others } else { &eligible };
+        let lacks_replica = |shard: ShardId| {
+            let replicas = &map.partial_record(shard)?.next;
+            let remaining = others.iter().filter(|node| replicas.contains(node)).count();
+            (replicas.contains(&peers.me()) && remaining < factor.min(others.len())).then_some((shard, replicas))
+        };
+        let moving: Vec<(ShardId, &Vec<MemberId>)> = table.shard_ids().filter_map(lacks_replica).collect();
+        // A node that has just started waits for the sizes and for the reports of the other nodes.
+        let (deadline, limit) = (Instant::now() + REPORTS_TIMEOUT, self.node.settings().disk_free_limit_bytes.bytes());
+        let is_known = |shard| {
+            table.announcement(shard).is_some() && others.iter().all(|it| peers.room_for_moves(limit).contains_key(it))
+        };
+        while !moving.iter().all(|(shard, _)| is_known(*shard)) && Instant::now() < deadline {
+            sleep(POLL_INTERVAL).await;
+        }
+        let (mut room, connected) = (peers.room_for_moves(limit), peers.connected());
+        let bytes_of = |shard| table.announcement(shard).map_or(0, |it| it.status.bytes);
+        let mut by_size: Vec<_> =
+            moving.into_iter().map(|(shard, replicas)| (bytes_of(shard), shard, replicas)).collect();
+        by_size.sort_unstable();
+        for (bytes, shard, replicas) in by_size.into_iter().rev() {
+            let receivers = eligible.iter().filter(|node| !replicas.contains(node) && connected.contains(node));
+            let Some((available, node)) = receivers.filter_map(|node| Some((*room.get(node)?, *node))).max() else {
+                continue;
+            };
+            let needed = bytes.saturating_mul(ROOM_PER_BYTE);
+            if available < needed {
+                return Err(AdminError::Unavailable(format!(
+                    "the other nodes have no room for this node's shards, so nothing was changed. Shard {shard} needs {} on node {}, \
+                     which would have room for {} before its disk alarm. Run start_app. {SPACE_REMEDY}",
+                    size(needed),
+                    self.name_of(node),
+                    size(available)
+                )));
+            }
+            room.insert(node, available - bytes);
+        }
+        Ok(())
     }
 
     /// Lets a node receive replicas again after [`Self::shrink`]. It does not wait for the moves.

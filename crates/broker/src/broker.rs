@@ -105,6 +105,7 @@ impl Broker {
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
+            self.admin().check_room_for_leaving().await?;
         }
         mark(true)?;
         if !self.is_last_member()

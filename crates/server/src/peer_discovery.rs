@@ -226,7 +226,9 @@ async fn join_any(peers: &[Peer], settings: &Settings) -> anyhow::Result<bool> {
                 tracing::info!(node = peer.name, "peer discovery: joining the cluster of a discovered node");
                 return Ok(true);
             }
-            Err(error @ (JoinError::Secret { .. } | JoinError::Start(_))) => return Err(error.into()),
+            Err(error @ (JoinError::Secret { .. } | JoinError::NoStandbys { .. } | JoinError::Start(_))) => {
+                return Err(error.into());
+            }
             Err(error) => tracing::debug!("{error}"),
         }
     }

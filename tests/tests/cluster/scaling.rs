@@ -639,6 +639,10 @@ fn moves_that_would_set_the_disk_alarm_of_their_receiver_wait_and_are_reported()
     eventually("the moves wait", || problems().contains("wait for disk space"));
     let (_, failure) = node.ctl_fails(&["shrink", "a"]);
     assert!(failure.contains("wait for disk space") && failure.contains("on node d"), "{failure}");
+    node.ctl_ok(&["stop_app"]);
+    let (_, failure) = node.ctl_fails(&["reset"]);
+    assert!(failure.contains("no room for this node's shards, so nothing was changed"), "{failure}");
+    node.ctl_ok(&["start_app"]);
     assert!(!small.log().contains("disk resource limit alarm set"), "{}", small.log());
     (0..QUEUES).for_each(|number| _ = node.ctl_ok(&["purge_queue", &format!("q{number}")]));
     await_placement(node, "bcd", 3);
@@ -712,4 +716,23 @@ fn an_upgraded_cluster_of_six_nodes_keeps_all_copies_until_the_factor_is_set() {
     cluster.start_one(0);
     await_placement(cluster.node(0), "abcdef", 3);
     assert_all_have(cluster.node(5), QUEUES, &["first", "second"]);
+}
+
+#[test]
+fn a_standby_joins_only_when_all_nodes_are_upgraded() {
+    let Some(earlier) = std::env::var_os("WARRENMQ_EARLIER_BIN") else {
+        return skipped("no previous release to upgrade from: run `./test previous rust`, or set WARRENMQ_EARLIER_BIN");
+    };
+    let mut cluster = Cluster::start_many(&vec![String::new(); 3], |setup| setup.binary = Some(earlier.clone().into()));
+    let standby = cluster.start_one_single("d", "cluster.standby = true\n");
+    cluster.node(standby).ctl_ok(&["stop_app"]);
+    for number in 0..3 {
+        let (_, failure) = cluster.node(standby).ctl_fails(&["join_cluster", cluster.address(0)]);
+        assert!(failure.contains("a release without standbys"), "{failure}");
+        cluster.stop(number);
+        cluster.upgrade(number);
+        cluster.start_one(number);
+    }
+    let join = || cluster.node(standby).ctl(&["join_cluster", cluster.address(0)]).status.success();
+    eventually("the standby joins", join);
 }

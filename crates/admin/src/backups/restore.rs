@@ -91,7 +91,7 @@ impl Admin {
         {
             report.notes.push(format!("delivery counts are not restored, because node {node} runs an earlier release"));
         }
-        self.check_disk_space(&plan, &report).await?;
+        self.check_disk_space(&plan, &mut report).await?;
         let mut definitions = plan.manifest.definitions.clone();
         let mut bindings =
             self.reconcile_definitions(&mut definitions, existing, &replaced, &live, &plan, &mut report).await?;

@@ -25,7 +25,8 @@ const WORKING_LOG_FILES: u64 = 4;
 
 impl Admin {
     /// Refuses a restore that would raise the disk alarm on a node. The space of replaced messages does not count, because it is freed later.
-    pub(super) async fn check_disk_space(&mut self, plan: &RestorePlan, report: &Report) -> anyhow::Result<()> {
+    /// A standby's alarm blocks no publisher, so it only causes a warning.
+    pub(super) async fn check_disk_space(&mut self, plan: &RestorePlan, report: &mut Report) -> anyhow::Result<()> {
         let accepted: BTreeSet<u64> = report.accepted.iter().copied().collect();
         let entries = plan.manifest.queues.iter().filter(|entry| accepted.contains(&entry.id));
         let sizes = entries.map(|entry| plan.remaining(entry, report).1);
@@ -39,13 +40,20 @@ impl Admin {
             factor.map_or(total, |it| (total / storing).saturating_mul(it as u64).saturating_add(largest).min(total));
         let working_bytes = WORKING_LOG_FILES * u64::from(self.node.shards().settings().log_file_bytes);
         for node in self.node_figures().await {
-            let bytes = if nodes.iter().any(|it| it.is_standby && node["name"] == *it.name) { total } else { share };
+            let is_standby = nodes.iter().any(|it| it.is_standby && node["name"] == *it.name);
+            let bytes = if is_standby { total } else { share };
             let needed = bytes.saturating_add(bytes.min(working_bytes));
             let number = |field: &str| node.get(field).and_then(Value::as_u64);
             let Some((free, limit)) = number("disk_free").zip(number("disk_free_limit")) else { continue };
             let (name, available) = (node["name"].as_str().unwrap_or_default(), free.saturating_sub(limit));
+            if is_standby && needed > available {
+                report.notes.push(format!(
+                    "warning: the restore needs {needed} bytes of disk space, and standby {name} has {available} above its limit. \
+                     The standby can fall behind until it has more space"
+                ));
+            }
             ensure!(
-                needed <= available,
+                is_standby || needed <= available,
                 "the restore needs {needed} bytes of disk space, and node {name} has {available} above its limit. Free disk space, \
                  for example by purging the queues to be replaced, or select fewer queues. Nothing has changed"
             );

@@ -117,8 +117,7 @@ impl Planner<'_> {
         self.members.len() > self.factor || self.lacks_room_for_all_shards()
     }
 
-    /// Whether a node cannot store the shards that it lacks. The result is `false` if a removal has left fewer nodes than the factor,
-    /// because a shard can then be down to one replica, which must not wait for the margin of a move.
+    /// Whether a node cannot store the shards that it lacks.
     fn lacks_room_for_all_shards(&self) -> bool {
         let records = || self.rules.shards.iter().filter(|(_, record)| !record.next.is_empty());
         let missing_bytes = |node: MemberId| {
@@ -128,9 +127,7 @@ impl Planner<'_> {
         // A node that is down reports no space, and would copy everything when it returns.
         let may_lack_room =
             |node: MemberId, bytes: u64| !self.fits(node, bytes) || (bytes > 0 && !self.connected.contains(&node));
-        let has_lost_replica = records().any(|(_, it)| it.replicas.iter().any(|node| !self.members.contains(node)));
-        (self.members.len() == self.factor || !has_lost_replica)
-            && self.members.iter().any(|node| may_lack_room(*node, missing_bytes(*node)))
+        self.members.iter().any(|node| may_lack_room(*node, missing_bytes(*node)))
     }
 
     /// Records a move that the shard's leader has committed.
@@ -203,10 +200,13 @@ impl Planner<'_> {
         idle.sort_by_key(|(record, _)| record.replicas.iter().filter(|node| self.is_healthy(**node)).count());
         for (record, report) in idle {
             self.replace_full_target(record, report.bytes);
+            // The last replica of a shard does not wait for space. A disk alarm is preferable to a single copy.
+            let is_last_replica = record.replicas.iter().filter(|node| self.members.contains(node)).count() == 1
+                && record.replicas.len() > 1;
             let has_room = |node: &MemberId| {
                 let copying = incoming.get(node).map_or(&[][..], Vec::as_slice);
                 let needed = copying.iter().fold(report.bytes, |sum, it| sum.saturating_add(*it));
-                copying.len() < MAX_INCOMING_MOVES && self.fits(*node, needed)
+                copying.len() < MAX_INCOMING_MOVES && (is_last_replica || self.fits(*node, needed))
             };
             if let Some(next) = self.next_step(record, report, has_room) {
                 record.next = next;

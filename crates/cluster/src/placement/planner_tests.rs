@@ -248,6 +248,29 @@ fn a_removal_that_leaves_as_many_nodes_as_the_factor_waits_for_disk_space() {
 }
 
 #[test]
+fn a_removal_below_the_factor_waits_for_disk_space() {
+    let mut model = Model::new(6, 5, 14);
+    model.converge();
+    model.room.insert(member(1), 1999);
+    model.members.truncate(4);
+    (0..200).for_each(|round| model.step(round == 0));
+    assert_eq!(model.counts(true), [10, 12, 12, 12]);
+    model.room.clear();
+    model.converge();
+    assert!(model.rules.shards.values().all(|record| *record == ShardRecord::default()));
+}
+
+#[test]
+fn the_last_replica_of_a_shard_is_copied_to_a_node_without_room() {
+    let mut model = Model::new(4, 3, 15);
+    model.converge();
+    model.room.extend([(member(1), 1999), (member(2), 1999)]);
+    model.members.truncate(2);
+    (0..200).for_each(|round| model.step(round == 0));
+    assert!(model.reports.values().all(|report| report.configuration.members() == model.members));
+}
+
+#[test]
 fn no_running_replica_is_given_up_while_a_remaining_one_lags() {
     let mut model = Model::new(5, 3, 8);
     model.reports.values_mut().for_each(|report| report.lagging = vec![member(1)]);

@@ -12,6 +12,7 @@ use cluster::formation::{Announcement, Id, Standing};
 use cluster::link::{Established, HandshakeError, Inbox, Local, Role};
 use cluster::wire::PeerMessage;
 use durable::{erase, open_snapshots};
+use inboxes::FeatureLevel;
 use storage::StorageError;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::timeout;
@@ -56,6 +57,14 @@ pub enum JoinError {
     /// The other node has no cluster yet.
     #[error("{address} has not formed its cluster yet; it is waiting for its configured peers")]
     NoCluster {
+        /// The address of the other node.
+        address: String,
+    },
+    /// This node is a standby, which an older metadata leader would admit as a voter.
+    #[error(
+        "a node of the cluster at {address} runs a release without standbys. Upgrade all nodes, and delete removed nodes from their node lists"
+    )]
+    NoStandbys {
         /// The address of the other node.
         address: String,
     },
@@ -118,6 +127,11 @@ async fn find_cluster(
     };
     let address = address.to_owned();
     let Introduction { cluster, mut contacts, .. } = match response {
+        Ok(Some(introduction))
+            if own.is_standby && introduction.has_member_below(FeatureLevel::PARTIAL_REPLICATION) =>
+        {
+            return Err(JoinError::NoStandbys { address });
+        }
         Ok(Some(introduction)) => introduction,
         Ok(None) => return Err(JoinError::NoCluster { address }),
         Err(LinkError::Refused(HandshakeError::Refused | HandshakeError::Secret)) => {
@@ -272,6 +286,18 @@ pub(crate) struct Introduction {
     pub(crate) has_met_peers: bool,
     /// It has received the cluster's metadata.
     pub(crate) has_data: bool,
+    /// The feature levels of the node and of all nodes that it has met, including removed ones.
+    levels: Vec<FeatureLevel>,
+}
+
+impl Introduction {
+    /// Whether a member runs a release below this level. A lower level can belong to a removed node, so it counts only if too few
+    /// nodes have reached `level`.
+    fn has_member_below(&self, level: FeatureLevel) -> bool {
+        let members = self.contacts.iter().filter(|(_, address)| !address.is_empty()).count();
+        let upgraded = self.levels.iter().filter(|it| **it >= level).count();
+        upgraded < members.min(self.levels.len())
+    }
 }
 
 /// Reads the first messages of a link: the other node's cluster and the nodes that it knows. `None`: it has no cluster.
@@ -284,6 +310,7 @@ pub(crate) async fn read_introduction(
     let (mut inbox, mut buffer) = (Inbox::default(), vec![0; 4096]);
     inbox.input(&rest);
     let (mut standing, mut nodes, mut has_met_peers, mut has_data) = (None, None, true, false);
+    let mut levels = Vec::new();
     let unreadable = |_| std::io::Error::other("cannot decode the peer's response");
     loop {
         while let Some((_, bytes)) = inbox.next_message().map_err(unreadable)? {
@@ -293,7 +320,8 @@ pub(crate) async fn read_introduction(
                     standing = Announcement::decode(&sent, node).ok().map(|sent| sent.standing)
                 }
                 Ok(NodeMessage::Nodes(sent)) => nodes = Some(sent),
-                Ok(NodeMessage::NodeStatus { others, histories, has_data: reported, .. }) => {
+                Ok(NodeMessage::NodeStatus { level, others, histories, has_data: reported, .. }) => {
+                    levels = others.iter().map(|(_, other)| *other).chain([level]).collect();
                     has_data = reported;
                     has_met_peers = !others.is_empty() || histories.is_empty();
                 }
@@ -302,9 +330,13 @@ pub(crate) async fn read_introduction(
         }
         if let (Some(standing), Some(nodes)) = (&standing, &mut nodes) {
             return Ok(match standing {
-                Standing::Member(cluster) => {
-                    Some(Introduction { cluster: *cluster, contacts: std::mem::take(nodes), has_met_peers, has_data })
-                }
+                Standing::Member(cluster) => Some(Introduction {
+                    cluster: *cluster,
+                    contacts: std::mem::take(nodes),
+                    has_met_peers,
+                    has_data,
+                    levels,
+                }),
                 _ => None,
             });
         }
