@@ -507,8 +507,11 @@ impl ReplicatedMetadata {
         match &change.op {
             Op::Admin(op) => {
                 let (applied, side_effects) = admin::apply(self.shards.directory(), &change.vhost, op)?;
-                if let AdminOp::SetParameter { component, .. } | AdminOp::ClearParameter { component, .. } = &**op {
-                    self.placement.is_stale |= **component == *metadata::PLACEMENT;
+                if let AdminOp::SetParameter { component, name, .. } | AdminOp::ClearParameter { component, name, .. } =
+                    &**op
+                {
+                    self.placement.is_stale |=
+                        **component == *metadata::PLACEMENT || name.starts_with(metadata::FORMER_CLUSTER_PREFIX);
                 }
                 let gone = side_effects.gone.clone();
                 self.apply_side_effects(side_effects);

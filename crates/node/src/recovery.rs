@@ -185,11 +185,21 @@ pub(crate) fn exclusion_message(this: &str, survivor: &str) -> String {
     )
 }
 
+/// The names of the members that recoveries have removed.
+pub(crate) fn former_members(directory: &metadata::Directory) -> std::collections::BTreeSet<String> {
+    let parameters = directory.parameters();
+    let records = parameters.of_component(RESTORE).filter(|(_, name, _)| name.starts_with(FORMER_CLUSTER_PREFIX));
+    let names = records.filter_map(|(_, _, record)| record["members"].as_array()).flatten();
+    names.filter_map(|name| Some(name.as_str()?.to_owned())).collect()
+}
+
 impl Node {
     /// Removes the former members. The node is the sole voter of all groups and has applied its whole metadata log.
     pub(crate) async fn complete_recovery(&self) -> Result<(), StartError> {
         let former: Vec<_> =
             self.membership().nodes().into_iter().filter(|it| it.member != self.peers().me()).collect();
+        let removed: Vec<&str> = former.iter().map(|node| node.name.as_str()).collect();
+        self.record_former_ids(&removed);
         let removals = former.iter().map(|node| ClusterOp::RemoveNode { member: node.member.raw() });
         // The log can contain the removal of this node, for example after an interrupted reset.
         let addition = ClusterOp::AddNode { member: self.peers().me().raw(), node: self.peers().own_record() };
@@ -201,23 +211,26 @@ impl Node {
             self.metadata().send(MetadataInput::Change { change, reply_to: None });
         }
         self.invalidate_restore_progress();
-        self.record_former_ids();
         // A queue's ID is the index of its declaration. A shard may have queues whose declarations this node never received, and a new
         // queue with such an ID would inherit their messages. Each barrier uses up one index.
         let last_declaration = self.last_declaration_in_shards().await;
         while self.wait_for_metadata().await.is_err() || self.directory.metadata_applied() < last_declaration {}
         self.membership().end_recovery()?;
-        let removed: Vec<&str> = former.iter().map(|node| node.name.as_str()).collect();
         tracing::warn!(removed = removed.join(", "), "recovery is complete: this node is the only cluster member");
         crate::audit::Actor::internal().record("cluster.recover", "", "").with("removed", removed).succeeded();
         Ok(())
     }
 
-    /// Replicates the cluster's former IDs, so that every node recognizes the backups from before the recovery.
-    fn record_former_ids(&self) {
+    /// Replicates the cluster's former IDs, so that every node recognizes the backups from before the recovery. A new record also
+    /// names the `removed` members, whose replacements hand over their data.
+    fn record_former_ids(&self, removed: &[&str]) {
         for id in self.membership().formation().former_ids() {
             let name = format!("{FORMER_CLUSTER_PREFIX}{:032x}", u128::from_be_bytes(id));
-            let op = AdminOp::SetParameter { component: RESTORE.into(), name: name.into(), value: "{}".into() };
+            if self.directory.parameters().get("", RESTORE, &name).is_some() {
+                continue;
+            }
+            let value = serde_json::json!({"members": removed}).to_string().into();
+            let op = AdminOp::SetParameter { component: RESTORE.into(), name: name.into(), value };
             let change = Change { vhost: "".into(), op: op.into() };
             self.metadata().send(MetadataInput::Change { change, reply_to: None });
         }

@@ -409,6 +409,50 @@ fn a_listed_node_that_ran_alone_hands_over_to_the_cluster_that_its_peers_formed_
 }
 
 #[test]
+fn a_single_node_that_gets_a_list_later_does_not_give_way_to_a_new_node() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let addresses = [(); 3].map(|()| free_address());
+    let mut single = Node::start_as(setup(directory.path(), "n1", &format!("cluster.listen = {}\n", addresses[1])));
+    single.ctl_ok(&["add_user", "app", "secret"]);
+    single.kill();
+    // The new node has the lower name, and forms a cluster alone.
+    let new = Node::start_as(listed(directory.path(), &addresses, 0));
+    let single = new.freeze_while(|| Node::start_as(listed(directory.path(), &addresses, 1)));
+    let log = |name: &str| std::fs::read_to_string(directory.path().join(name).join("node.log")).unwrap_or_default();
+    eventually("the clusters meet", || {
+        ["another cluster lists it", "belongs to another cluster"].iter().any(|text| log("n1").contains(text))
+    });
+    assert!(!log("n1").contains("rejoining it"), "{}", log("n1"));
+    let problems = || [&single, &new].map(|node| node.ctl(&["problems"]).stdout).concat();
+    eventually("the split is reported", || String::from_utf8_lossy(&problems()).contains("different clusters"));
+    assert!(single.ctl_ok(&["list_users"]).contains("app"));
+}
+
+#[test]
+fn a_single_node_does_not_give_way_to_a_recovered_cluster_that_only_lists_it() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let addresses = [(); 3].map(|()| free_address());
+    let mut single = Node::start_as(setup(directory.path(), "n1", &format!("cluster.listen = {}\n", addresses[1])));
+    single.ctl_ok(&["add_user", "app", "secret"]);
+    single.kill();
+    let starting = [0, 2].map(|number| Starting::begin(listed(directory.path(), &addresses, number)));
+    drop(starting.map(|node| node.end().expect("it starts")));
+    let mut recover = Command::new(warrenmq_tests::node::binary());
+    recover.args(["recover", "--yes", "--data-dir"]).arg(directory.path().join("n0"));
+    let output = recover.env("RABBITMQ_ERLANG_COOKIE", COOKIE).output().expect("the binary runs");
+    assert!(output.status.success(), "{output:?}");
+
+    let single = Node::start_as(listed(directory.path(), &addresses, 1));
+    let _recovered = single.freeze_while(|| Node::start_as(listed(directory.path(), &addresses, 0)));
+    let log = || std::fs::read_to_string(directory.path().join("n1/node.log")).unwrap_or_default();
+    eventually("the clusters meet", || {
+        ["another cluster lists it", "belongs to another cluster"].iter().any(|text| log().contains(text))
+    });
+    assert!(!log().contains("rejoining it"), "{}", log());
+    assert!(single.ctl_ok(&["list_users"]).contains("app"));
+}
+
+#[test]
 fn a_listed_node_does_not_form_a_cluster_alone_while_a_peer_may_be_running() {
     let directory = tempfile::tempdir().expect("a directory");
     let addresses = [(); 3].map(|()| free_address());

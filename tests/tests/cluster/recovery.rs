@@ -451,6 +451,25 @@ fn a_replacement_that_was_started_before_the_recovery_joins_afterwards() {
 }
 
 #[test]
+fn a_replacement_without_a_list_hands_over_to_the_recovered_cluster() {
+    let mut cluster = Cluster::start();
+    fill(cluster.node(0), "orders", "quorum", 10);
+    cluster.is_whole();
+    cluster.stop(0);
+    (1..3).for_each(|number| cluster.lose_disk(number));
+    let mut setup = cluster.setup(1).clone();
+    let list = setup.arguments.iter().position(|word| word == "--peers").expect("the node has a list");
+    setup.arguments.drain(list..list + 2);
+    let mut replacement = Node::start_as(setup);
+    fill(&replacement, "orders", "quorum", 5);
+    replacement.kill();
+    assert_recovers(&cluster, data_dir(&cluster, 0));
+    cluster.start_one(0);
+    let _replacement = Starting::begin(replacement.setup().clone());
+    Wire::open(cluster.node(0)).has_ready("orders", 15);
+}
+
+#[test]
 fn a_replacement_that_the_survivor_admitted_without_a_majority_joins_after_the_recovery() {
     // The metadata leader appends the admission if the replacement connects before it steps down.
     let mut cluster = Cluster::start_with("cluster.election_timeout = 3000\n");

@@ -33,6 +33,7 @@ impl ReplicatedMetadata {
         shards::add_shards(&self.shards, stored.shard_count());
         let epochs = stored.shards.iter().map(|(group, record)| (*group, record.epoch)).collect();
         membership.set_standbys_and_epochs(&stored.standbys, epochs);
+        membership.set_former_members(crate::recovery::former_members(directory));
         if directory.knows_metadata() {
             let published = PublishedSettings::read(directory, &self.peers);
             let (zone_tag, own) = (self.placement.zone_tag.1.as_deref(), &self.settings.placement);

@@ -174,10 +174,8 @@ impl Driver {
                 let former = FormerCluster::of_caller(&mut reader, established, &local).await;
                 if !former.is_some_and(|former| is_looking && self.membership.offer_former_cluster(former)) {
                     tracing::warn!(%peer, error = %HandshakeError::OtherCluster, "inter-node handshake failed");
-                    if !former_ids.is_empty() {
-                        // The handshake has not told the peer that the clusters differ.
-                        self.refuse(reader, writer, node, NodeMessage::Nodes(Vec::new())).await;
-                    }
+                    // The handshake has not told the peer that the clusters differ.
+                    self.refuse(reader, writer, node, NodeMessage::Nodes(Vec::new())).await;
                 }
             }
             Ok(Ok((reader, writer, established))) => {

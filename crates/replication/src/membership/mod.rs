@@ -55,6 +55,8 @@ pub struct Membership {
     groups: Arc<Groups>,
     formation: StoredFormation,
     restart_guard: RestartGuard,
+    /// The names of the members that a recovery has removed.
+    former_members: RwLock<BTreeSet<String>>,
     /// `None` until this node's metadata is current.
     rules: RwLock<Option<Rules>>,
     /// The members that have been down for so long that other nodes get their votes.
@@ -92,6 +94,7 @@ impl Membership {
             restart_guard: RestartGuard::new(Arc::clone(&groups), snapshots.clone()),
             peers,
             groups,
+            former_members: RwLock::default(),
             rules: RwLock::default(),
             lost: RwLock::default(),
             shard_map: Mutex::default(),
@@ -196,15 +199,17 @@ impl Membership {
     }
 
     /// The node list for a new link, from which a joining node learns all addresses. If the recipient is configured but is not a
-    /// member, its own address is empty. A recovered cluster counts all configured nodes as members.
+    /// known member, its own address is empty. A single node gives way to a cluster in which it is a member, so that must be certain.
+    /// The nodes that a recovery has removed count as members.
     pub(crate) fn introduction(&self, recipient: &str) -> NodeMessage {
-        let is_recovered = !self.formation.former_ids().is_empty();
-        let is_non_member = |name: &str| {
+        let founders = self.formation.founders();
+        let is_member = |name: &str| {
             let nodes = self.peers.member_records();
-            !is_recovered
-                && is_name_of(name, recipient)
-                && !nodes.is_empty()
-                && nodes.values().all(|node| *node.name != *name)
+            nodes.values().any(|node| *node.name == *name)
+                || nodes.is_empty() && founders.iter().any(|(_, founder)| founder == name)
+        };
+        let is_non_member = |name: &str| {
+            is_name_of(name, recipient) && !is_member(name) && !self.former_members.read().contains(recipient)
         };
         let neighbours = self.neighbours().into_iter().map(|(name, address)| {
             let address = if is_non_member(&name) { Box::default() } else { address };
@@ -312,6 +317,11 @@ impl Membership {
         let mut found = self.recovered_cluster.subscribe();
         let found = found.wait_for(Option::is_some).await.ok().and_then(|found| found.clone());
         found.expect("the sender lives as long as the membership")
+    }
+
+    /// Sets the names of the members that recoveries have removed.
+    pub fn set_former_members(&self, names: BTreeSet<String>) {
+        *self.former_members.write() = names;
     }
 
     /// Completes a recovery. The metadata must list no other member.
