@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use amqp::Outbox;
 use inboxes::Event;
 use node::Reservation;
+use runtime::{STALL_CHECK_INTERVAL, STALL_TIMEOUT};
 use session::{Output, Session};
 use tokio::net::TcpStream;
 
@@ -24,6 +25,8 @@ const MAX_EXTRA_OUTBOX_BYTES: u64 = 256 << 20;
 /// The time between an expired send timeout and the close. After a pause of the process, timers fire before the runtime reports that
 /// the socket is writable.
 const SEND_GRACE_PERIOD: Duration = Duration::from_millis(100);
+/// A network partition can stall all connections of a node at once. This limits their checks for a disconnect to 10,000 per second.
+const STALL_CHECK_INTERVAL_PER_CONNECTION: Duration = Duration::from_micros(100);
 
 /// The state of the send timeout. It runs while the socket accepts no output.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -38,6 +41,7 @@ pub(crate) struct Connection<P> {
     pub(crate) session: Session,
     pub(crate) wire: Wire,
     protocol: P,
+    /// When input was last read or handled.
     last_read: Instant,
     /// When the socket last accepted output, or `send_timeout` last changed.
     last_write: Instant,
@@ -187,7 +191,7 @@ impl<P: Protocol> Connection<P> {
             let has_advanced = self.take_outputs();
             if bytes > 0 {
                 self.session.end_request();
-                used += bytes;
+                (used, self.last_read) = (used + bytes, self.session.now());
             } else if !has_advanced {
                 break;
             }
@@ -224,6 +228,67 @@ impl<P: Protocol> Connection<P> {
         self.flush();
         self.hang_up();
         false
+    }
+
+    /// Whether input waits for something other than an alarm, so that no read can report a disconnect.
+    #[inline]
+    fn is_input_paused(&self) -> bool {
+        !self.wants_input() && !self.session.awaits_resources()
+    }
+
+    /// Whether the unhandled input may have waited for [`STALL_TIMEOUT`].
+    #[inline]
+    pub(crate) fn is_input_stalled(&self) -> bool {
+        let is_old = self.session.now() >= self.last_read + STALL_TIMEOUT;
+        match self.wire.phase {
+            Phase::Running => is_old && (self.is_input_paused() || self.session.has_just_resumed()),
+            // The connection can have waited in the listen backlog during a pause.
+            Phase::Handshake => is_old && self.is_input_paused() || self.session.has_just_resumed(),
+            Phase::Closing { .. } | Phase::Lingering { .. } | Phase::Gone => false,
+        }
+    }
+
+    /// Whether consumers would keep getting deliveries if the client had disconnected, because its input is paused.
+    #[inline]
+    pub(crate) fn hides_disconnect_from_consumers(&self) -> bool {
+        self.session.takes_deliveries() && self.wire.phase == Phase::Running && self.is_input_paused()
+    }
+
+    /// Sends a heartbeat to a stalled client while this node is cut off from the cluster. A closed socket answers with a reset.
+    #[cold]
+    pub(crate) fn probe_client(&mut self) {
+        let is_due = self.wire.outbox.is_empty() && self.session.now() >= self.last_write + STALL_TIMEOUT;
+        if is_due && self.wire.phase == Phase::Running && !self.session.node().metadata().is_up_to_date() {
+            self.protocol.heartbeat(&mut self.wire);
+        }
+    }
+
+    /// When the socket must be checked for a disconnect, unless the input continues before.
+    #[inline]
+    fn stall_check_at(&self) -> Option<Instant> {
+        if !self.is_input_paused() || self.session.is_draining_input() && !self.protocol.awaits_destructive_request() {
+            return None;
+        }
+        let (now, stalled_at) = (self.session.now(), self.last_read + STALL_TIMEOUT);
+        if now < stalled_at {
+            return Some(if self.session.takes_deliveries() { now + STALL_CHECK_INTERVAL } else { stalled_at });
+        }
+        let connections = u32::try_from(self.session.node().connections().count()).unwrap_or(u32::MAX);
+        Some(now + STALL_CHECK_INTERVAL.max(STALL_CHECK_INTERVAL_PER_CONNECTION * connections))
+    }
+
+    /// The client has hung up while its [input is stalled](Self::is_input_stalled).
+    #[cold]
+    pub(crate) fn disconnected_while_stalled(&mut self) {
+        if self.protocol.awaits_destructive_request() || !self.session.client_disconnected() {
+            tracing::warn!(
+                connection = %self.session.log_name(),
+                "client closed its connection while a request was waiting; the request and its later input are discarded"
+            );
+            self.flush();
+            self.hang_up();
+            self.is_timed_out = true;
+        }
     }
 
     /// Handles events from the session's mailbox.
@@ -450,7 +515,9 @@ impl<P: Protocol> Connection<P> {
 
     fn next_timeout(&self) -> Option<Instant> {
         match self.wire.phase {
-            Phase::Handshake => Some(self.session.created_at() + self.wire.handshake_timeout),
+            Phase::Handshake => {
+                self.stall_check_at().into_iter().chain([self.session.created_at() + self.wire.handshake_timeout]).min()
+            }
             Phase::Running => {
                 let intervals = [self.wire.idle_timeout / 8, self.wire.heartbeat_interval / 2];
                 let check = intervals.into_iter().filter(|interval| !interval.is_zero()).min();
@@ -459,6 +526,7 @@ impl<P: Protocol> Connection<P> {
                     self.session.next_tick(),
                     self.deadlock_at(),
                     self.send_deadline(),
+                    self.stall_check_at(),
                 ]
                 .into_iter()
                 .flatten()

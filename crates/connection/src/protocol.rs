@@ -40,6 +40,11 @@ pub(crate) trait Protocol: Send + 'static {
         true
     }
 
+    /// Whether the adapter waits for a request of its own that can remove messages. It is withdrawn if the client disconnects meanwhile.
+    fn awaits_destructive_request(&self) -> bool {
+        false
+    }
+
     /// Continues a frame that needs several requests, and returns whether it made one. It is called after all outputs are taken.
     fn advance(&mut self, _session: &mut Session, _wire: &mut Wire) -> bool {
         false

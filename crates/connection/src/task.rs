@@ -19,8 +19,9 @@ use std::time::{Duration, Instant};
 use inboxes::{ConnectionHandle, Event, ServeNow};
 use parking_lot::{Mutex, MutexGuard};
 use replication::{Guest, LogHost, Traffic};
-use runtime::{DisconnectWatch, pool};
-use tokio::io::{AsyncRead, ReadBuf};
+use runtime::{DisconnectWatch, is_read_closed, pool};
+use tokio::io::{AsyncRead, Interest, ReadBuf};
+use tokio::net::TcpStream;
 use tokio::sync::SemaphorePermit;
 use tokio::time::Sleep;
 
@@ -202,6 +203,7 @@ impl<P: Protocol> ConnectionTask<P> {
     fn turns(&mut self, context: &mut Context<'_>) -> Poll<()> {
         for _ in 0..TURNS_PER_POLL {
             self.connection.session.set_now(Instant::now());
+            self.check_stalled_client();
             let mut progress = self.take_events();
             if !self.check_blocked_client() {
                 return Poll::Ready(());
@@ -256,6 +258,23 @@ impl<P: Protocol> ConnectionTask<P> {
         Poll::Pending
     }
 
+    /// Checks for a disconnect behind stalled input. This precedes the events of a turn, because they can resume that input.
+    #[inline]
+    fn check_stalled_client(&mut self) {
+        let is_stalled = self.connection.is_input_stalled();
+        if !is_stalled && !self.connection.hides_disconnect_from_consumers() {
+            return;
+        }
+        let Some(stream) = self.stream.as_ref().and_then(Socket::tcp) else { return };
+        match (is_read_closed(stream), is_stalled) {
+            (true, true) => self.connection.disconnected_while_stalled(),
+            (true, false) => self.connection.session.stop_deliveries(),
+            // A close can wait behind input for which the socket has no room.
+            (false, true) if has_unread_input(stream) => self.connection.probe_client(),
+            (false, _) => {}
+        }
+    }
+
     /// Watches a blocked connection for a disconnect, which no read can report. Returns `false` if the connection is over.
     fn check_blocked_client(&mut self) -> bool {
         let (Some(stream), now) = (&mut self.stream, self.connection.session.now()) else { return true };
@@ -300,6 +319,7 @@ impl<P: Protocol> ConnectionTask<P> {
         self.is_in_turn = true;
         let wanted_input = self.connection.wants_input();
         self.connection.session.set_now(Instant::now());
+        self.check_stalled_client();
         self.connection.take_events(events);
         self.connection.flush();
         let written = self.write(&mut AtOnce);
@@ -587,6 +607,11 @@ impl<P: Protocol> ConnectionTask<P> {
         };
         if let Poll::Ready(Err(error)) = flushed { Err(error) } else { Ok(any) }
     }
+}
+
+/// Whether input has arrived since the socket was last read to its end. This makes no system call.
+fn has_unread_input(stream: &TcpStream) -> bool {
+    stream.try_io(Interest::READABLE, || Ok(())).is_ok()
 }
 
 #[cfg(all(test, target_os = "linux"))]

@@ -9,11 +9,16 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::io::Interest;
 use tokio::net::TcpStream;
 
-/// The time before the first check, and between checks. A shorter pause in reading has no effect on a client that has closed its socket.
+/// The time before the first check, and between checks. A shorter alarm discards no input of a client that has closed its socket.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The idle time before a TCP keepalive probe. A FIN cannot arrive while the receive buffer is full, so only a probe or other output
 /// finds out that the client's socket no longer exists.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(10);
+/// Input is stalled after this time without progress. Ordinary backpressure ends sooner, so it has no effect on the last requests of a
+/// client that closes its socket without waiting.
+pub const STALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time between the checks for a disconnect while the input is stalled.
+pub const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Exists while a socket is not read.
 #[derive(Debug)]
@@ -50,8 +55,7 @@ impl DisconnectWatch {
         if self.original_keepalive.is_none() {
             self.original_keepalive = replace_keepalive(stream, (true, KEEPALIVE_TIME)).ok();
         }
-        let readiness = pin!(stream.ready(Interest::READABLE)).poll(&mut Context::from_waker(Waker::noop()));
-        matches!(readiness, Poll::Ready(Ok(ready)) if ready.is_read_closed())
+        is_read_closed(stream)
     }
 
     /// Restores the socket's options, because it is read again.
@@ -61,6 +65,13 @@ impl DisconnectWatch {
             let _ = replace_keepalive(stream, original);
         }
     }
+}
+
+/// Whether the runtime has seen the peer close or reset the connection. This reads no input and makes no system call.
+#[must_use]
+pub fn is_read_closed(stream: &TcpStream) -> bool {
+    let readiness = pin!(stream.ready(Interest::READABLE)).poll(&mut Context::from_waker(Waker::noop()));
+    matches!(readiness, Poll::Ready(Ok(ready)) if ready.is_read_closed())
 }
 
 fn replace_keepalive(stream: &TcpStream, (is_enabled, time): (bool, Duration)) -> io::Result<(bool, Duration)> {

@@ -16,6 +16,6 @@ pub mod simulated;
 
 pub use abort_on_panic::AbortOnPanic;
 pub use budget::{MIN_INTERNED_BYTES, MessageMemory};
-pub use disconnect::DisconnectWatch;
+pub use disconnect::{DisconnectWatch, STALL_CHECK_INTERVAL, STALL_TIMEOUT, is_read_closed};
 pub use failure::Failure;
 pub use mailbox::{Mailbox, TurnLoad, YieldPolicy};

@@ -26,6 +26,20 @@ pub(crate) struct Backpressure {
     is_disconnected: bool,
     /// The client has hung up, so the socket's receive buffer bounds its remaining input. [`MAX_IN_FLIGHT_BYTES`] does not apply.
     is_input_complete: bool,
+    client: ClientState,
+}
+
+/// Whether the client has disconnected while its input was paused.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum ClientState {
+    #[default]
+    Connected,
+    /// The input was paused only briefly. Deliveries that would be lost have stopped, and all remaining input is handled.
+    Closed,
+    /// Its remaining input is handled, up to the first request that can remove messages or routes.
+    Disconnected,
+    /// The input has reached such a request.
+    Withdrawn,
 }
 
 impl Backpressure {
@@ -137,6 +151,15 @@ impl Backpressure {
     pub(crate) fn unblock_disconnected(&mut self, cx: &Context) -> bool {
         self.is_disconnected = true;
         !cx.is_at_storage_limit() && cx.node.alarms().admit_disconnected() && self.unblock()
+    }
+
+    #[inline]
+    pub(crate) fn client(&self) -> ClientState {
+        self.client
+    }
+
+    pub(crate) fn set_client(&mut self, client: ClientState) {
+        self.client = client;
     }
 
     pub(crate) fn set_input_complete(&mut self) {

@@ -86,6 +86,17 @@ impl Pending {
             _ => false,
         }
     }
+
+    /// Whether the request can remove messages or routes.
+    fn is_destructive(&self, counts_subscriptions: bool) -> bool {
+        match self {
+            Self::Purge(_) | Self::DeleteQueue(..) | Self::RedeleteQueue(..) => true,
+            Self::Get(_) => true,
+            Self::Subscribe { .. } => counts_subscriptions,
+            Self::Change(reply) => matches!(**reply, Reply::ExchangeDeleted | Reply::Unbound(_)),
+            _ => false,
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -175,6 +186,13 @@ impl Channels {
     pub(crate) fn blocking_close(&self) -> Option<u16> {
         let blocks = |channel: &Channel| channel.pending.as_ref().is_some_and(Pending::precedes_close);
         self.open.iter().find(|(_, channel)| blocks(channel)).map(|(&number, _)| number)
+    }
+
+    /// Whether any channel waits for a request that can remove messages or routes.
+    pub(crate) fn await_destructive_request(&self, counts_subscriptions: bool) -> bool {
+        self.open
+            .iter()
+            .any(|(_, channel)| channel.pending.as_ref().is_some_and(|it| it.is_destructive(counts_subscriptions)))
     }
 
     /// Whether any channel waits for a topology change, such as the deletion of a queue.

@@ -162,6 +162,8 @@ pub(crate) enum Wait {
     Metadata,
     /// An external authorization backend.
     Backend(Box<Question>),
+    /// The end of the connection, because its client has [disconnected](crate::Session::client_disconnected).
+    End,
 }
 
 impl From<Wait> for Error {

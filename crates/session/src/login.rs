@@ -52,6 +52,10 @@ impl Login {
         self.tls = Some(Arc::new(tls));
     }
 
+    pub(crate) fn is_mqtt(&self) -> bool {
+        matches!(self.protocol, ProtocolKind::Mqtt { .. })
+    }
+
     pub(crate) fn set_protocol(&mut self, protocol: ProtocolKind) {
         self.protocol = protocol;
     }

@@ -1,5 +1,6 @@
 //! The requests that adapters make, and the order in which the parts of a session carry them out.
 
+mod disconnect;
 mod events;
 
 use std::net::SocketAddr;
@@ -19,7 +20,7 @@ use tls::TlsSession;
 use topology::auth::{Permission, Resource, User};
 use topology::{QueueRecord, strip_crlf};
 
-use crate::backpressure::Backpressure;
+use crate::backpressure::{Backpressure, ClientState};
 use crate::channels::{AfterTurn, Pending};
 use crate::consuming::Consuming;
 use crate::context::{Context, in_background};
@@ -277,6 +278,7 @@ impl Session {
         match retry.0 {
             Wait::Reply(channel) => return self.backpressure.await_channel(channel),
             Wait::Metadata => self.cx.ask_metadata(CAUGHT_UP, MetadataInput::CatchUp),
+            Wait::End => self.backpressure.set_client(ClientState::Withdrawn),
             Wait::Backend(question) => {
                 let (user, handle) = (Arc::clone(self.user()), Arc::clone(&self.cx.handle));
                 in_background(async move {
@@ -611,13 +613,13 @@ impl Session {
 
     /// Removes the ready messages of a queue.
     pub fn purge_queue(&mut self, channel: u16, name: &Name) -> Result {
-        self.cx.begin_request(channel)?;
+        self.begin_destructive_request(channel)?;
         queues::purge(&mut self.cx, &self.permissions, channel, name)
     }
 
     /// Deletes a queue.
     pub fn delete_queue(&mut self, channel: u16, mut spec: DeleteQueueSpec) -> Result {
-        self.cx.begin_request(channel)?;
+        self.begin_destructive_request(channel)?;
         spec.name = Name::new(&strip_crlf(&spec.name))?;
         self.permissions.check(&self.cx, Resource::Queue(&spec.name), Permission::Configure, MethodId::QUEUE_DELETE)?;
         Ok(queues::delete(&mut self.cx, channel, Box::new(spec))?)
@@ -640,7 +642,7 @@ impl Session {
 
     /// Deletes an exchange.
     pub fn delete_exchange(&mut self, channel: u16, name: &Name, if_unused: bool) -> Result {
-        self.cx.begin_request(channel)?;
+        self.begin_destructive_request(channel)?;
         exchanges::delete(&mut self.cx, &self.permissions, channel, name, if_unused)
     }
 
@@ -662,7 +664,7 @@ impl Session {
 
     /// [`unbind`](Self::unbind), where topic permissions see `permission_key` in place of the binding key, for any exchange type.
     pub fn unbind_as(&mut self, channel: u16, spec: BindingSpec, permission_key: Option<&str>) -> Result {
-        self.cx.begin_request(channel)?;
+        self.begin_destructive_request(channel)?;
         bindings::unbind(&mut self.cx, &self.permissions, channel, spec, permission_key)
     }
 }
@@ -766,6 +768,9 @@ impl Session {
 
     /// Starts a consumer. The reply precedes its first delivery.
     pub fn subscribe(&mut self, channel: u16, spec: SubscribeSpec) -> Result {
+        if self.are_subscriptions_destructive() {
+            self.check_client_connected()?;
+        }
         self.cx.begin_request(channel)?;
         self.consuming.subscribe(&mut self.cx, &self.permissions, channel, spec)
     }
@@ -800,7 +805,7 @@ impl Session {
 
     /// Fetches one message without a consumer.
     pub fn get(&mut self, channel: u16, queue: &Name, no_ack: bool) -> Result {
-        self.cx.begin_request(channel)?;
+        self.begin_destructive_request(channel)?;
         self.consuming.get(&mut self.cx, &self.permissions, channel, queue, no_ack)
     }
 

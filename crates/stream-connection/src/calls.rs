@@ -398,9 +398,10 @@ impl Connection {
             return Code::StreamDoesNotExist;
         }
         let Ok(mut client) = self.declarer() else { return Code::InternalError };
-        match client.delete_queue(&name, false, false).await {
-            Ok(_) => Code::Ok,
-            Err(refusal) => {
+        match self.unless_disconnected(client.delete_queue(&name, false, false)).await {
+            None => Code::InternalError,
+            Some(Ok(_)) => Code::Ok,
+            Some(Err(refusal)) => {
                 tracing::warn!(connection = %self.log_name(), stream = name, "cannot delete a stream: {refusal}");
                 code_of(&refusal)
             }

@@ -127,15 +127,16 @@ impl Connection {
         Code::Ok
     }
 
+    /// The exchange goes last, so that an interrupted deletion can be repeated.
     async fn delete_parts(&self, name: &str, partitions: impl Iterator<Item = &str>) {
+        for partition in partitions {
+            // A failed creation may not have reached this partition.
+            self.delete(partition).await;
+        }
         if let Ok(mut client) = self.declarer()
-            && let Err(refusal) = client.delete_exchange(name, false).await
+            && let Some(Err(refusal)) = self.unless_disconnected(client.delete_exchange(name, false)).await
         {
             tracing::warn!(connection = %self.log_name(), exchange = name, "cannot delete the exchange of a super stream: {refusal}");
-        }
-        for partition in partitions {
-            // One that was not made is not there to be deleted.
-            self.delete(partition).await;
         }
     }
 

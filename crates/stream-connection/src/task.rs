@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use connection::{OffloadSchedule, SuspendedOutput};
 use inboxes::{ConnectionHandle, Event, Notice, ProtocolKind, unmapped};
 use node::Node;
-use runtime::{DisconnectWatch, Mailbox};
+use runtime::{DisconnectWatch, Mailbox, STALL_CHECK_INTERVAL, STALL_TIMEOUT, is_read_closed};
 use session::Session;
 use stream_protocol::request::Request;
 use stream_protocol::{Code, Frame, FrameDecoder, Key, Malformed, TooLarge, answer};
@@ -172,6 +172,22 @@ impl Connection {
     /// The name of the connection as RabbitMQ's tools show it, for logs.
     pub(crate) fn log_name(&self) -> String {
         self.session.log_name()
+    }
+
+    /// Runs a deletion, unless the client disconnects while its call is stalled. A late deletion would remove messages that were
+    /// confirmed since.
+    pub(crate) async fn unless_disconnected<T>(&self, deletion: impl Future<Output = T>) -> Option<T> {
+        let disconnected = async {
+            let is_stalled = || self.last_read.elapsed() >= STALL_TIMEOUT || self.session.has_just_resumed();
+            while !(is_stalled() && is_read_closed(self.socket.tcp())) {
+                tokio::time::sleep(STALL_CHECK_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = disconnected => None,
+            result = deletion => Some(result),
+        }
     }
 
     fn turns(&mut self, context: &mut Context<'_>) -> Poll<Next> {

@@ -42,6 +42,7 @@ mod scaling;
 mod shared_prefetch;
 mod shovels_of_clusters;
 mod stale_decisions;
+mod stalled_clients;
 mod stomp;
 mod storage_limit;
 mod streams_of_clusters;

@@ -81,7 +81,12 @@ impl Connecting {
         matches!(self.step, Step::WatchSocket(_))
     }
 
-    /// More packets follow the CONNECT. They are handled even if the client has closed its socket.
+    /// Whether the CONNECT is about to close another connection, or to delete or shorten a session.
+    pub(super) fn is_disruptive(&self) -> bool {
+        self.is_watched && !matches!(self.step, Step::AwaitWill)
+    }
+
+    /// More packets follow the CONNECT. They are handled even if the client has closed its socket, unless the CONNECT has stalled.
     pub(super) fn end_watch(&mut self) {
         if self.watches_socket() {
             self.step = Step::Claim;
@@ -327,6 +332,10 @@ impl Adapter<'_> {
                 Step::WatchSocket(now + QUIET_PERIOD)
             }
             Step::Claim => {
+                if connecting.is_watched {
+                    // A stale CONNECT would take over the session from the client's later connection, or clear it.
+                    session.check_client_connected()?;
+                }
                 // The claim cancels that will. If this CONNECT then fails, only its own will can report that the client is offline.
                 if has_delayed_will(session, &self.mqtt.client_id) {
                     self.mqtt.farewell.will_key = connecting.will.as_ref().map(|will| will_key(session, will).into());

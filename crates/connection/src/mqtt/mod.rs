@@ -301,6 +301,11 @@ impl Protocol for Mqtt {
         self.outbound.shrink();
     }
 
+    fn awaits_destructive_request(&self) -> bool {
+        matches!(&self.phase, Phase::Connecting(connecting) if connecting.is_disruptive())
+            || self.request.as_deref().is_some_and(Request::is_leaving_group)
+    }
+
     /// The session is released later, when the confirms of QoS 2 messages have arrived.
     fn hang_up(&mut self, _: &mut Session) {
         self.phase = Phase::Closing;

@@ -80,6 +80,11 @@ pub(super) struct Request {
 }
 
 impl Request {
+    /// Whether the request waits for the end of a membership in a shared subscription.
+    pub(super) fn is_leaving_group(&self) -> bool {
+        matches!(self.running, Some(Action::Share(None)))
+    }
+
     fn new(kind: Kind, packet_id: u16, remaining: VecDeque<Change>) -> Box<Self> {
         let (results, actions, retained) = (Vec::new(), VecDeque::new(), Vec::new());
         Box::new(Self {
@@ -404,6 +409,8 @@ impl Adapter<'_> {
                 Ok(()) => return Ok(()),
                 refused => refused,
             },
+            // The last member that leaves deletes the group's queue.
+            Action::Share(None) if session.check_client_connected().is_err() => session.check_client_connected(),
             Action::Share(options) => {
                 let Some(((filter, _), _)) = &request.current else { return Ok(()) };
                 let options = options.map(|options| SharedOptions { flags: options.to_byte(), id: options.id });

@@ -237,6 +237,22 @@ impl Consuming {
         }
     }
 
+    /// Detaches the consumers whose queues do not deliver a message twice. The others stay until their remaining settlements have
+    /// arrived, because their end can delete an auto-delete queue, or activate another consumer.
+    pub(crate) fn detach_at_most_once(&self, cx: &mut Context) {
+        for (&number, consumer) in self.consumers.iter() {
+            let limits = cx.queue_by_id(consumer.queue).and_then(|queue| queue.machine_settings().limits);
+            if consumer.no_ack || limits.is_some_and(|limits| limits.delivery_limit == Some(0)) {
+                self.detach(cx, number, false);
+            }
+        }
+    }
+
+    #[inline]
+    pub(crate) fn has_consumers(&self) -> bool {
+        !self.consumers.is_empty()
+    }
+
     /// Records that the broker has cancelled a consumer.
     pub(crate) fn cancel(&mut self, consumer: u32, refusal: Option<Refusal>) {
         self.cancelled.push_back((consumer, refusal));

@@ -37,7 +37,7 @@ struct Consumer {
     received: Option<u32>,
     /// The count up to which the leader was last allowed to deliver.
     granted: u32,
-    /// Its connection has closed.
+    /// Its connection has closed, or its detachment is pending.
     is_closed: bool,
 }
 
@@ -56,6 +56,11 @@ impl Credits {
 
     pub(crate) fn remove(&mut self, consumer: ConsumerId) {
         self.consumers.remove(&consumer);
+    }
+
+    /// A consumer is about to be detached. It has no credit from now on.
+    pub(crate) fn close(&mut self, consumer: ConsumerId) {
+        self.consumers.entry(consumer).and_modify(|consumer| consumer.is_closed = true);
     }
 
     /// A connection has closed, and all its batches precede `next_batch`. Its consumers have no credit from now on. They stay known

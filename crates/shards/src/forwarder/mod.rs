@@ -342,6 +342,8 @@ impl Forwarder {
         // The others are not attached yet. Their credit is sent with their `Op::Attach`.
         let attached: BTreeSet<ConsumerId> = holdings.iter().map(|holding| holding.consumer).collect();
         let leaving = self.leaving_consumers(connections);
+        // A repeated `Op::Resume` would otherwise renew their credit.
+        leaving.iter().for_each(|consumer| self.credits.close(*consumer));
         links.retain(|consumer| attached.contains(consumer) && !leaving.contains(consumer));
         links.sort_unstable();
         let mut credits: Vec<(ConsumerId, u32)> =

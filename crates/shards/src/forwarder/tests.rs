@@ -219,6 +219,17 @@ fn a_consumer_whose_end_is_pending_has_no_credit_in_a_new_session() {
 }
 
 #[test]
+fn a_repeated_resume_gives_no_credit_to_a_consumer_whose_end_is_pending() {
+    let (mut it, credit) = (Fixture::new(), Arc::new(inboxes::LinkCredit::default()));
+    credit.set_limit(5);
+    it.forwarder.limit(CONSUMER, Share { limit: inboxes::Limit::Link(credit), no_ack: true }, &mut it.connections);
+    it.submit([Op::Resume { queue: QUEUE, consumer: CONSUMER }]);
+    it.submit([Op::Detach { queue: QUEUE, consumer: CONSUMER, requeue: false, is_bulk_close: false, token: None }]);
+    let requests = it.connect(Some(2));
+    assert!(!requests.iter().any(|request| matches!(request, Request::Credit { limit: 1.., .. })), "{requests:?}");
+}
+
+#[test]
 fn a_client_that_is_gone_gets_no_credit_and_no_new_consumer_in_a_new_session() {
     let mut it = Fixture::new();
     let consumer = ConsumerId { local: 2, ..CONSUMER };
