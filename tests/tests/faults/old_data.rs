@@ -245,13 +245,14 @@ fn streams_of_three_nodes_open_complete() {
 }
 
 /// Node `a` of a three-node cluster after `warrenmq recover`: `pending` before its next start, and `recovered` after that start and a restore.
-/// `former-cluster` is `pending` after a start that stored the cluster's former ID in the metadata.
+/// `former-cluster` is `pending` after a start that stored the cluster's former ID in the metadata. `former-members` also names the removed nodes.
 #[test]
 fn data_of_a_recovered_node_opens_without_its_former_cluster() {
     for (archive, name, queues) in [
         ("c310cd6-recovered", "pending", &[("orders", 10)][..]),
         ("c310cd6-recovered", "recovered", &[("orders", 10), ("restored", 3)]),
         ("former-cluster", "alone", &[("orders", 10)]),
+        ("former-members", "alone", &[("orders", 10)]),
     ] {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let data = directory.path().join("data");
