@@ -149,6 +149,21 @@ fn votes_of_lost_nodes_go_to_others_and_come_back() {
 }
 
 #[test]
+fn a_returning_node_gets_its_votes_back_while_another_one_stays_lost() {
+    let mut cluster = Cluster::start_many(&vec!["cluster.lost_after = 1000\n".to_owned(); 5], |_| ());
+    let have_voters = |cluster: &Cluster, count: usize| {
+        let listing = cluster.node(0).ctl_ok(&["list_shards", "--formatter", "json"]);
+        let shards: Vec<serde_json::Value> = serde_json::from_str(&listing).expect("JSON");
+        shards.iter().all(|shard| shard["voters"].as_array().is_some_and(|voters| voters.len() == count))
+    };
+    eventually("all nodes vote", || have_voters(&cluster, 5));
+    (3..5).for_each(|number| cluster.kill(number));
+    eventually("the remaining nodes vote alone", || have_voters(&cluster, 3));
+    cluster.start_one(3);
+    eventually("the returning node votes", || have_voters(&cluster, 4));
+}
+
+#[test]
 fn a_node_with_an_empty_disk_does_not_vote_as_who_it_was() {
     let mut cluster = Cluster::start_with("log.file = node.log\n");
     cluster.kill(2);

@@ -1,8 +1,10 @@
 //! Who is in the group: the leader brings the configuration, step by step, to what is desired.
 
+use std::collections::BTreeSet;
+
 use super::Group;
 use crate::member::{Configuration, ConfigurationChange, MemberChange, MemberId};
-use crate::placement::leader_by_number;
+use crate::placement::{MIN_VOTERS, leader_by_number};
 
 /// A learner has caught up when it lacks no more entries than this. It then votes without holding commits up for long.
 pub(crate) const CAUGHT_UP: u64 = 256;
@@ -43,8 +45,9 @@ impl Group {
     /// begin to, and in the same change others cease to vote, or leave.
     ///
     /// A change needs a majority of the new voters to complete, and blocks the group until then. It is therefore proposed only if
-    /// `is_reachable` holds for that majority and for every learner that it promotes.
-    pub(crate) fn reconcile(&mut self, is_reachable: impl Fn(MemberId) -> bool) {
+    /// `is_reachable` holds for that majority and for every learner that it promotes. A `lost` member stays a learner if enough other
+    /// voters are desired, so that it does not block the change.
+    pub(crate) fn reconcile(&mut self, is_reachable: impl Fn(MemberId) -> bool, lost: &BTreeSet<MemberId>) {
         if !self.is_leader() || !self.leading || self.configuration_write.is_some() || self.raft.raft.has_pending_conf()
         {
             return;
@@ -60,8 +63,12 @@ impl Group {
             let _ = self.change_members(&ConfigurationChange::default());
             return;
         }
-        let Some(Desired { voters, learners }) = self.desired.clone() else { return };
+        let Some(Desired { mut voters, mut learners }) = self.desired.clone() else { return };
         let configuration = self.configuration().clone();
+        if voters.iter().filter(|voter| !lost.contains(voter)).count() >= MIN_VOTERS {
+            learners
+                .extend(voters.extract_if(.., |voter| lost.contains(voter) && !configuration.voters.contains(voter)));
+        }
         let missing = voters.iter().chain(&learners).find(|member| !configuration.contains(**member));
         if let Some(member) = missing {
             let _ = self.change_members(&ConfigurationChange(vec![MemberChange::Learner(*member)]));

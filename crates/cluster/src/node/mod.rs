@@ -130,6 +130,8 @@ pub struct Node {
     clock_outliers: BTreeSet<MemberId>,
     /// See [`Node::set_standbys`].
     standbys: BTreeSet<MemberId>,
+    /// See [`Node::set_lost`].
+    lost: BTreeSet<MemberId>,
     /// The start of the current pause between two leadership balancing steps.
     balanced_at: Duration,
     /// When this node last broadcast its status.
@@ -176,6 +178,7 @@ impl Node {
             stalled_at: None,
             clock_outliers: BTreeSet::new(),
             standbys: BTreeSet::new(),
+            lost: BTreeSet::new(),
             balanced_at: now,
             status_sent_at: now,
             outreached_since: None,
@@ -356,6 +359,11 @@ impl Node {
         groups.fold(self.next_tick, Duration::min)
     }
 
+    /// Sets the members that have been down for so long that no change of voters waits for them.
+    pub fn set_lost(&mut self, lost: BTreeSet<MemberId>) {
+        self.lost = lost;
+    }
+
     /// Advances the timers. It must be called at [`Node::deadline`] or earlier.
     pub fn tick(&mut self, now: Duration) {
         let mut ticks = 0;
@@ -379,7 +387,7 @@ impl Node {
             self.watch_disk(now);
             self.watch_peers(now);
             for group in self.groups.values_mut() {
-                group.get_mut().reconcile(|member| member == self.me || self.peers.is_reachable(member));
+                group.get_mut().reconcile(|member| member == self.me || self.peers.is_reachable(member), &self.lost);
             }
             self.balance(now);
         }

@@ -197,7 +197,9 @@ impl Planner<'_> {
                 idle.push((record, report));
             }
         }
-        idle.sort_by_key(|(record, _)| record.replicas.iter().filter(|node| self.is_healthy(**node)).count());
+        // Among equals, a large shard goes first, because smaller ones could leave no node with room for it.
+        let running = |record: &ShardRecord| record.replicas.iter().filter(|node| self.is_healthy(**node)).count();
+        idle.sort_by_key(|(record, report)| (running(record), Reverse(report.bytes)));
         for (record, report) in idle {
             self.replace_full_target(record, report.bytes);
             // The last replica of a shard does not wait for space. A disk alarm is preferable to a single copy.

@@ -190,13 +190,15 @@ impl Membership {
         let mut map = self.shard_map.lock();
         let members = self.peers.members();
         let Some(rules) = self.rules.read().clone().filter(|_| !self.formation.is_recovering()) else { return };
-        let assignments = rules.assign(rules.shard_count, &members, &self.lost.read());
+        let lost = self.lost_members();
+        let assignments = rules.assign(rules.shard_count, &members, &lost);
         *map = Arc::new(ShardMap { assignments, members, rules });
         // A node cannot start without the metadata, and a removed member may have the only copy of a shard.
         let needed = self.removed_members().into_iter().filter(|&member| self.may_vote_in_shard(&map, member));
         let metadata_replicas: Vec<MemberId> = map.members.iter().copied().chain(needed).collect();
         self.groups.with_node(|node, _| {
             node.set_standbys(map.rules.standbys.clone());
+            node.set_lost(lost);
             for (group, Assignment { voters, leader }) in self.groups.ids().zip(&map.assignments) {
                 let replicas = if group == METADATA { Some(metadata_replicas.clone()) } else { map.replicas(group) };
                 if let Some(replicas) = replicas {
