@@ -202,12 +202,16 @@ impl Membership {
     /// known member, its own address is empty. A single node gives way to a cluster in which it is a member, so that must be certain.
     /// The nodes that a recovery has removed count as members.
     pub(crate) fn introduction(&self, recipient: &str) -> NodeMessage {
-        let founders = self.formation.founders();
-        let is_member = |name: &str| {
-            let nodes = self.peers.member_records();
-            nodes.values().any(|node| *node.name == *name)
-                || nodes.is_empty() && founders.iter().any(|(_, founder)| founder == name)
-        };
+        let mut members = self.formation.founders();
+        let records = self.peers.member_records().clone();
+        if !records.is_empty() {
+            let member = |(id, node): (u64, NodeRecord)| Some((MemberId::from_raw(id)?, node.name.into()));
+            members = records.into_iter().filter_map(member).collect();
+        }
+        // A starting node has the members of its last snapshot. The stored Raft configuration also reflects later removals.
+        let configuration = self.configuration(durable::METADATA);
+        members.retain(|(member, _)| configuration.contains(*member));
+        let is_member = |name: &str| members.iter().any(|(_, member)| member == name);
         let is_non_member = |name: &str| {
             is_name_of(name, recipient) && !is_member(name) && !self.former_members.read().contains(recipient)
         };
