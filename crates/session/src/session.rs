@@ -768,10 +768,7 @@ impl Session {
 
     /// Starts a consumer. The reply precedes its first delivery.
     pub fn subscribe(&mut self, channel: u16, spec: SubscribeSpec) -> Result {
-        if self.are_subscriptions_destructive() {
-            self.check_client_connected()?;
-        }
-        self.cx.begin_request(channel)?;
+        self.begin_destructive_request(channel)?;
         self.consuming.subscribe(&mut self.cx, &self.permissions, channel, spec)
     }
 
@@ -818,6 +815,10 @@ impl Session {
     /// Settles the deliveries up to `tag`, or all of them if it is zero. There is no reply. Very many are settled in steps, so that
     /// they do not delay other queues: each step but the last fails with a retry.
     pub fn settle_up_to(&mut self, channel: u16, tag: u64, outcome: Outcome) -> Result {
+        if tag == 0 && self.has_client_disconnected() {
+            // The request would cover the deliveries since the disconnect. The end of the session requeues all of them.
+            return Ok(());
+        }
         if !self.consuming.settle_step(&mut self.cx, channel, tag, outcome)? {
             self.cx.await_turn(channel, AfterTurn::Settle);
         }

@@ -4,7 +4,7 @@ use std::io::Write as _;
 
 use amq_protocol::protocol::confirm;
 use warrenmq_tests::cluster::Cluster;
-use warrenmq_tests::methods::{consume, get, queue_declare, queue_delete, queue_purge};
+use warrenmq_tests::methods::{ack, consume, get, queue_declare, queue_delete, queue_purge};
 use warrenmq_tests::network::Network;
 use warrenmq_tests::{Wire, With, eventually};
 
@@ -80,6 +80,22 @@ fn a_consumer_that_disconnected_behind_its_publishes_takes_nothing_and_keeps_the
     let mut observer = Wire::open(cluster.node(2));
     observer.has_ready("results", 3);
     assert_eq!(observer.ready("orders"), MESSAGES);
+}
+
+#[test]
+fn a_late_acknowledgement_of_all_messages_covers_no_later_delivery() {
+    let Some(network) = Network::new(3) else { return };
+    let cluster = Cluster::start_in(&network);
+    declare(&cluster, "orders", false);
+    let mut worker = client(&cluster);
+    worker.call(consume("orders", "worker"));
+    isolate(&network, &cluster);
+    worker.publish("", "nowhere", "result").send(ack(0).with(|m| m.multiple = true));
+    drop(worker);
+    fill(&cluster);
+    await_noticed(&cluster, 1);
+    heal(&network, &cluster);
+    Wire::open(cluster.node(2)).has_ready("orders", MESSAGES);
 }
 
 #[test]

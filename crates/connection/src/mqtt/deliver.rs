@@ -425,6 +425,8 @@ impl Adapter<'_> {
         head.encode(self.wire.outbox.buffer(), self.mqtt.version);
         self.wire.outbox.bytes(payload);
         match qos {
+            // The end of the session requeues the message.
+            Qos::AtMostOnce if self.session.has_client_disconnected() => {}
             Qos::AtMostOnce => self.acknowledge(tag),
             Qos::AtLeastOnce => _ = outbound.in_flight.insert(head.packet_id, InFlight { expected: AckKind::Ack, tag }),
             Qos::ExactlyOnce => {

@@ -383,6 +383,8 @@ impl Adapter<'_> {
         let result = match &action {
             Action::Declare(spec) if session.vhost().read().find_queue(&spec.name).is_some() => return Ok(()),
             Action::Declare(spec) => session.declare_queue(CHANNEL, spec.clone()),
+            // The remaining packets of a client that has disconnected are handled without a consumer.
+            Action::Consume(..) if session.has_client_disconnected() => return Ok(()),
             Action::Consume(queue, index) => {
                 let spec =
                     SubscribeSpec { queue: queue.clone(), no_ack: *index == Some(0), ..SubscribeSpec::default() };

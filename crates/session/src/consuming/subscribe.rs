@@ -237,12 +237,15 @@ impl Consuming {
         }
     }
 
-    /// Detaches the consumers whose queues do not deliver a message twice. The others stay until their remaining settlements have
-    /// arrived, because their end can delete an auto-delete queue, or activate another consumer.
-    pub(crate) fn detach_at_most_once(&self, cx: &mut Context) {
+    /// Detaches the consumers whose deliveries would be lost, or would use up a delivery limit. The others stay until their remaining
+    /// settlements have arrived, because their end can delete an auto-delete queue, or activate another consumer.
+    pub(crate) fn detach_lossy(&self, cx: &mut Context) {
         for (&number, consumer) in self.consumers.iter() {
-            let limits = cx.queue_by_id(consumer.queue).and_then(|queue| queue.machine_settings().limits);
-            if consumer.no_ack || limits.is_some_and(|limits| limits.delivery_limit == Some(0)) {
+            let uses_up_limit = cx.queue_by_id(consumer.queue).is_some_and(|queue| {
+                let limit = queue.machine_settings().limits.and_then(|limits| limits.delivery_limit);
+                limit.is_some_and(|limit| limit == 0 || !queue.auto_delete && !queue.settings.single_active_consumer)
+            });
+            if consumer.no_ack || uses_up_limit {
                 self.detach(cx, number, false);
             }
         }

@@ -13,15 +13,16 @@ impl Session {
     /// Records the disconnect, and stops the deliveries that would be lost. Returns `false` if the caller must end the
     /// connection, because the client's pending or next request can remove messages or routes. A [`flush`](Self::flush) must follow.
     pub fn client_disconnected(&mut self) -> bool {
+        // A resumed MQTT session subscribes before the client's first packet is handled. That consumer is only detached.
         if self.backpressure.client() == ClientState::Withdrawn
-            || self.cx.channels.await_destructive_request(self.are_subscriptions_destructive())
+            || self.cx.channels.await_destructive_request(!self.login.is_mqtt())
         {
             return false;
         }
         if !self.is_draining_input() {
             tracing::info!(connection = %self.cx.log_name(), "client closed its connection while its input was stalled");
             self.backpressure.set_client(ClientState::Disconnected);
-            self.consuming.detach_at_most_once(&mut self.cx);
+            self.consuming.detach_lossy(&mut self.cx);
         }
         true
     }
@@ -29,7 +30,13 @@ impl Session {
     /// Whether the session has consumers, and its client is not known to have disconnected.
     #[inline]
     pub fn takes_deliveries(&self) -> bool {
-        self.consuming.has_consumers() && self.backpressure.client() == ClientState::Connected
+        self.consuming.has_consumers() && !self.has_client_disconnected()
+    }
+
+    /// Whether the client is known to have disconnected. Nothing may then settle a delivery that it cannot have received.
+    #[inline]
+    pub fn has_client_disconnected(&self) -> bool {
+        self.backpressure.client() != ClientState::Connected
     }
 
     /// Stops the deliveries that would be lost, because the client has disconnected behind input which is not stalled yet.
@@ -37,7 +44,7 @@ impl Session {
     #[cold]
     pub fn stop_deliveries(&mut self) {
         self.backpressure.set_client(ClientState::Closed);
-        self.consuming.detach_at_most_once(&mut self.cx);
+        self.consuming.detach_lossy(&mut self.cx);
     }
 
     /// Fails with a retry that never resumes if the client has [disconnected](Self::client_disconnected).
@@ -59,12 +66,6 @@ impl Session {
     pub fn has_just_resumed(&self) -> bool {
         let mut never = Duration::ZERO;
         self.cx.node.peers().resumed_from_pause(&mut never)
-    }
-
-    /// A new consumer can take messages without acknowledgement, and its end can delete an auto-delete queue. The queues of MQTT
-    /// sessions keep their QoS 1 messages, and a resumed session subscribes before the client's first packet is handled.
-    pub(super) fn are_subscriptions_destructive(&self) -> bool {
-        !self.login.is_mqtt()
     }
 
     /// The checks before a request that can remove messages or routes.
