@@ -194,7 +194,7 @@ impl Membership {
         let assignments = rules.assign(rules.shard_count, &members, &lost);
         *map = Arc::new(ShardMap { assignments, members, rules });
         // A node cannot start without the metadata, and a removed member may have the only copy of a shard.
-        let needed = self.removed_members().into_iter().filter(|&member| self.may_vote_in_shard(&map, member));
+        let needed = self.removed_members().into_iter().filter(|&member| self.may_be_in_shard(&map, member));
         let metadata_replicas: Vec<MemberId> = map.members.iter().copied().chain(needed).collect();
         self.groups.with_node(|node, _| {
             node.set_standbys(map.rules.standbys.clone());
@@ -218,11 +218,11 @@ impl Membership {
         replicas
     }
 
-    /// Whether a shard has this voter, or has voters that this node does not know yet.
-    fn may_vote_in_shard(&self, map: &ShardMap, member: MemberId) -> bool {
+    /// Whether a shard has this member, or has members that this node does not know yet.
+    fn may_be_in_shard(&self, map: &ShardMap, member: MemberId) -> bool {
         let of_shard = |shard| self.groups.configuration(shard).unwrap_or_else(|| map.assigned_voters(shard));
         let mut configurations = self.groups.table().shard_ids().map(of_shard);
-        configurations.any(|it| it.is_empty() || it.voters.contains(&member) || it.outgoing.contains(&member))
+        configurations.any(|it| it.is_empty() || it.contains(member))
     }
 
     /// Takes removed members out of the metadata group once no shard needs them. It is called periodically.
