@@ -213,7 +213,9 @@ impl Membership {
         members.retain(|(member, _)| configuration.contains(*member));
         let is_member = |name: &str| members.iter().any(|(_, member)| member == name);
         let is_non_member = |name: &str| {
-            is_name_of(name, recipient) && !is_member(name) && !self.former_members.read().contains(recipient)
+            is_name_of(name, recipient)
+                && !is_member(name)
+                && !self.former_members.read().iter().any(|former| is_name_of(former, recipient))
         };
         let neighbours = self.neighbours().into_iter().map(|(name, address)| {
             let address = if is_non_member(&name) { Box::default() } else { address };
