@@ -303,7 +303,7 @@ impl Protocol for Mqtt {
 
     fn awaits_destructive_request(&self) -> bool {
         matches!(&self.phase, Phase::Connecting(connecting) if connecting.is_disruptive())
-            || self.request.as_deref().is_some_and(Request::is_leaving_group)
+            || self.request.as_deref().is_some_and(Request::is_destructive)
     }
 
     /// The session is released later, when the confirms of QoS 2 messages have arrived.

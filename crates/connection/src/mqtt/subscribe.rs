@@ -80,9 +80,9 @@ pub(super) struct Request {
 }
 
 impl Request {
-    /// Whether the request waits for the end of a membership in a shared subscription.
-    pub(super) fn is_leaving_group(&self) -> bool {
-        matches!(self.running, Some(Action::Share(None)))
+    /// Whether the request waits to leave a shared subscription, or to consume the QoS 0 queue without acknowledgement.
+    pub(super) fn is_destructive(&self) -> bool {
+        matches!(self.running, Some(Action::Share(None) | Action::Consume(_, Some(0))))
     }
 
     fn new(kind: Kind, packet_id: u16, remaining: VecDeque<Change>) -> Box<Self> {

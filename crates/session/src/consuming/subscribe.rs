@@ -238,12 +238,15 @@ impl Consuming {
     }
 
     /// Detaches the consumers whose deliveries would be lost, or would use up a delivery limit. The others stay until their remaining
-    /// settlements have arrived, because their end can delete an auto-delete queue, or activate another consumer.
-    pub(crate) fn detach_lossy(&self, cx: &mut Context) {
+    /// settlements have arrived, because their end can delete an auto-delete queue, or activate another consumer. That would
+    /// reorder messages, so a single active consumer with a limit above 0 is detached only if the client's input `is_stalled`.
+    pub(crate) fn detach_lossy(&self, cx: &mut Context, is_stalled: bool) {
         for (&number, consumer) in self.consumers.iter() {
             let uses_up_limit = cx.queue_by_id(consumer.queue).is_some_and(|queue| {
                 let limit = queue.machine_settings().limits.and_then(|limits| limits.delivery_limit);
-                limit.is_some_and(|limit| limit == 0 || !queue.auto_delete && !queue.settings.single_active_consumer)
+                limit.is_some_and(|limit| {
+                    limit == 0 || !queue.auto_delete && (is_stalled || !queue.settings.single_active_consumer)
+                })
             });
             if consumer.no_ack || uses_up_limit {
                 self.detach(cx, number, false);

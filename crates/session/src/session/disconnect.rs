@@ -13,7 +13,7 @@ impl Session {
     /// Records the disconnect, and stops the deliveries that would be lost. Returns `false` if the caller must end the
     /// connection, because the client's pending or next request can remove messages or routes. A [`flush`](Self::flush) must follow.
     pub fn client_disconnected(&mut self) -> bool {
-        // A resumed MQTT session subscribes before the client's first packet is handled. That consumer is only detached.
+        // A resumed MQTT session subscribes before the client's first packet is handled. Its adapter decides about that.
         if self.backpressure.client() == ClientState::Withdrawn
             || self.cx.channels.await_destructive_request(!self.login.is_mqtt())
         {
@@ -22,7 +22,7 @@ impl Session {
         if !self.is_draining_input() {
             tracing::info!(connection = %self.cx.log_name(), "client closed its connection while its input was stalled");
             self.backpressure.set_client(ClientState::Disconnected);
-            self.consuming.detach_lossy(&mut self.cx);
+            self.consuming.detach_lossy(&mut self.cx, true);
         }
         true
     }
@@ -44,7 +44,7 @@ impl Session {
     #[cold]
     pub fn stop_deliveries(&mut self) {
         self.backpressure.set_client(ClientState::Closed);
-        self.consuming.detach_lossy(&mut self.cx);
+        self.consuming.detach_lossy(&mut self.cx, false);
     }
 
     /// Fails with a retry that never resumes if the client has [disconnected](Self::client_disconnected).
