@@ -27,6 +27,8 @@ const MAX_EXTRA_OUTBOX_BYTES: u64 = 256 << 20;
 const SEND_GRACE_PERIOD: Duration = Duration::from_millis(100);
 /// A network partition can stall all connections of a node at once. This limits their checks for a disconnect to 10,000 per second.
 const STALL_CHECK_INTERVAL_PER_CONNECTION: Duration = Duration::from_micros(100);
+/// A socket with this much unread input may have no room for more. It is a quarter of the default receive window of Linux.
+const MIN_FULL_SOCKET_BYTES: u64 = 16 * 1024;
 
 /// The state of the send timeout. It runs while the socket accepts no output.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -254,11 +256,14 @@ impl<P: Protocol> Connection<P> {
         self.session.takes_deliveries() && self.wire.phase == Phase::Running && self.is_input_paused()
     }
 
-    /// Sends a heartbeat to a stalled client while this node is cut off from the cluster. A closed socket answers with a reset.
+    /// Sends an early heartbeat to a stalled client whose close could wait behind unsent data, while this node is cut off from the
+    /// cluster. A closed socket answers with a reset. A client that has disabled heartbeats may not tolerate one.
     #[cold]
-    pub(crate) fn probe_client(&mut self) {
+    pub(crate) fn probe_client(&mut self, stream: &TcpStream) {
+        let is_allowed = self.wire.phase == Phase::Running && !self.wire.heartbeat_interval.is_zero();
         let is_due = self.wire.outbox.is_empty() && self.session.now() >= self.last_write + STALL_TIMEOUT;
-        if is_due && self.wire.phase == Phase::Running && !self.session.node().metadata().is_up_to_date() {
+        let may_be_full = || rustix::io::ioctl_fionread(stream).is_ok_and(|bytes| bytes >= MIN_FULL_SOCKET_BYTES);
+        if is_allowed && is_due && !self.session.node().metadata().is_up_to_date() && may_be_full() {
             self.protocol.heartbeat(&mut self.wire);
         }
     }

@@ -20,8 +20,7 @@ use inboxes::{ConnectionHandle, Event, ServeNow};
 use parking_lot::{Mutex, MutexGuard};
 use replication::{Guest, LogHost, Traffic};
 use runtime::{DisconnectWatch, is_read_closed, pool};
-use tokio::io::{AsyncRead, Interest, ReadBuf};
-use tokio::net::TcpStream;
+use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::SemaphorePermit;
 use tokio::time::Sleep;
 
@@ -269,9 +268,8 @@ impl<P: Protocol> ConnectionTask<P> {
         match (is_read_closed(stream), is_stalled) {
             (true, true) => self.connection.disconnected_while_stalled(),
             (true, false) => self.connection.session.stop_deliveries(),
-            // A close can wait behind input for which the socket has no room.
-            (false, true) if has_unread_input(stream) => self.connection.probe_client(),
-            (false, _) => {}
+            (false, true) => self.connection.probe_client(stream),
+            (false, false) => {}
         }
     }
 
@@ -607,11 +605,6 @@ impl<P: Protocol> ConnectionTask<P> {
         };
         if let Poll::Ready(Err(error)) = flushed { Err(error) } else { Ok(any) }
     }
-}
-
-/// Whether input has arrived since the socket was last read to its end. This makes no system call.
-fn has_unread_input(stream: &TcpStream) -> bool {
-    stream.try_io(Interest::READABLE, || Ok(())).is_ok()
 }
 
 #[cfg(all(test, target_os = "linux"))]
