@@ -6,7 +6,7 @@ use amq_protocol::protocol::confirm;
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::methods::{ack, consume, get, queue_declare, queue_delete, queue_purge};
 use warrenmq_tests::network::Network;
-use warrenmq_tests::{Wire, With, eventually};
+use warrenmq_tests::{Options, Wire, With, eventually};
 
 const MESSAGES: u32 = 100;
 const DISCARDED: &str = "client closed its connection while a request was waiting";
@@ -103,7 +103,8 @@ fn a_close_behind_unsent_data_is_noticed() {
     let Some(network) = Network::new(3) else { return };
     let cluster = Cluster::start_in(&network);
     declare(&cluster, "orders", false);
-    let mut cleaner = client(&cluster);
+    let mut cleaner =
+        Wire::open_with(cluster.node(2), &Options { tune: |it| it.heartbeat = 600, ..Options::default() });
     isolate(&network, &cluster);
     cleaner.send(queue_purge("orders"));
     // Heartbeat frames fill the buffers of both sockets.
