@@ -17,4 +17,6 @@ pub struct FormerCluster {
     /// The names and addresses of its nodes.
     pub(crate) contacts: Vec<(Box<str>, Box<str>)>,
     pub(crate) has_met_peers: bool,
+    /// The member that connected may have missed this node's removal.
+    pub(crate) may_be_outdated: bool,
 }

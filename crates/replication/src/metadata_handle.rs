@@ -53,6 +53,11 @@ impl MetadataHandle {
         if !self.was_relied_on.load(Ordering::Relaxed) {
             self.was_relied_on.store(true, Ordering::Relaxed);
         }
+        self.holds_lease()
+    }
+
+    /// Like [`Self::is_up_to_date`], but causes no renewal. In an idle cluster, only the metadata leader holds the lease.
+    pub(crate) fn holds_lease(&self) -> bool {
         let now = self.started.elapsed();
         let is_leased = now.as_micros() < u128::from(self.up_to_date_until.load(Ordering::Acquire));
         is_leased || now < self.leader_lease.read().until()

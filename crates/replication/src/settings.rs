@@ -19,6 +19,8 @@ pub struct ClusterSettings {
     /// The names and addresses of the initial members, including this node. If it is empty, the node forms a cluster of one.
     /// An address is resolved each time it is used.
     pub peers: Vec<(String, String)>,
+    /// The node finds its peers through DNS, Consul, etcd or AWS.
+    pub uses_discovery: bool,
     /// The peer that founds the cluster. With `None`, a majority founds it together.
     pub founder: Option<String>,
     /// A file with the secret that all nodes know.
@@ -44,6 +46,7 @@ impl ClusterSettings {
             alternate_port: None,
             address: String::new(),
             peers: Vec::new(),
+            uses_discovery: false,
             founder: None,
             secret_file: PathBuf::new(),
             tls: None,

@@ -175,6 +175,7 @@ fn cluster(config: &Config) -> anyhow::Result<Option<ClusterSettings>> {
         alternate_port: cluster.alternate_port,
         address,
         peers: cluster.peers.clone(),
+        uses_discovery: cluster.discovery.is_some(),
         founder: cluster.founder.clone(),
         secret_file,
         tls,

@@ -301,10 +301,12 @@ impl Supervisor {
                 }
                 std::future::pending().await
             };
+            let membership = self.phase().app().map(|app| Arc::clone(app.broker.node().membership()));
+            let provisional = membership.filter(|_| self.was_founded_on_empty_disk());
             let asked = tokio::select! {
                 // The first poll binds the port. If that fails, the listener is not reported.
                 biased;
-                asked = broker::asked_to_join(&own) => asked,
+                asked = broker::asked_to_join(&own, provisional) => asked,
                 never = report_listener => never,
                 _ = phases.wait_for(|phase| !is_serving(phase)) => continue,
             };

@@ -112,6 +112,37 @@ fn a_provisional_cluster_hands_over_its_data_and_rejoins() {
 }
 
 #[test]
+fn a_removed_node_does_not_give_way_to_a_member_that_missed_the_removal() {
+    for has_secret_file in [true, false] {
+        let (_directory, [mut a, mut b, mut c]) = joined_nodes(has_secret_file);
+        b.kill();
+        let mut setup = Setup { data_dir: Some(a.data_dir().with_file_name("d")), ..a.setup().clone() };
+        (setup.arguments[1], setup.arguments[3]) = ("d@localhost".into(), free_address().to_string().into());
+        let mut d = Node::start_as(setup);
+        d.ctl_ok(&["join_cluster", a.setup().arguments[3].to_str().expect("it is an address")]);
+        eventually("the new node has all data", || {
+            a.ctl_ok(&["cluster_status"])
+                .lines()
+                .any(|line| line.contains("d@localhost") && line.contains("has all data"))
+        });
+        ["stop_app", "reset"].into_iter().for_each(|command| _ = c.ctl_ok(&[command]));
+        [&mut a, &mut c, &mut d].into_iter().for_each(Node::kill);
+        let c = Node::start_as(c.setup().clone());
+        fill(&c, 3);
+        let mut client = Wire::open(&c);
+
+        let outdated = Starting::begin(b.setup().clone());
+        let is_reported = || String::from_utf8_lossy(&c.ctl(&["problems"]).stdout).contains("lists it as a member");
+        eventually("the claim arrives", || c.log().contains("rejoining it") || is_reported());
+        assert!(!c.log().contains("rejoining it"), "{}", c.log());
+        let _cluster = [Starting::begin(a.setup().clone()), Starting::begin(d.setup().clone()), outdated]
+            .map(|node| node.end().unwrap_or_else(|refusal| panic!("{}", refusal.reason())));
+        eventually("the claim is withdrawn", || !is_reported());
+        client.has_ready("q", 3);
+    }
+}
+
+#[test]
 fn messages_keep_their_age_in_a_handover_from_a_slow_clock() {
     let Some(clock) = FakeClock::new() else { return };
     let (_directory, [mut a, mut b, mut c]) = joined_nodes(true);

@@ -29,6 +29,16 @@ impl Admin {
                 "Do not reset a node. If the secrets are the same, follow \"Two clusters\" in the disaster recovery guide",
             ));
         }
+        if let Some(other) = self.node.membership().unconfirmed_claim() {
+            problems.push(problem(
+                "split_cluster",
+                Severity::Critical,
+                format!("Node {own} runs alone, but {other} lists it as a member of another cluster"),
+                "That cluster has no majority that can confirm the membership. This node has lost its disk, or that node has missed its removal"
+                    .to_owned(),
+                "Start the other members of that cluster. If their data is lost, follow \"Two clusters\" in the disaster recovery guide",
+            ));
+        }
         let members = self.node.membership().nodes();
         let listed = self.node.settings().cluster.iter().flat_map(|own| &own.peers).map(|(name, _)| name);
         let expects_peers = members.len() > 1 || listed.clone().count() > 1;

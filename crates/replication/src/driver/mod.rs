@@ -139,6 +139,7 @@ impl Driver {
             // A node that reaches only a standby cannot serve its clients, so that link must not postpone its failure detection.
             links: if is_standby { Vec::new() } else { self.peers.connected() },
             room_bytes: Some(self.peers.own_room_bytes()),
+            may_be_outdated: !self.groups.metadata().holds_lease(),
         }
     }
 
@@ -227,6 +228,7 @@ impl Driver {
                 is_standby,
                 links,
                 room_bytes,
+                may_be_outdated: _,
             } => {
                 let previous = peers.update(from, |peer| {
                     (peer.wants_standby, peer.links, peer.room_bytes) = (Some(is_standby), links, room_bytes);

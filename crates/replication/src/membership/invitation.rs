@@ -2,13 +2,15 @@
 
 use std::net::SocketAddr;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use cluster::MemberId;
 use cluster::link::{Established, Local, Role};
 use storage::StorageError;
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::Membership;
 use super::joining::{Introduction, membership, read_introduction};
@@ -19,6 +21,9 @@ use crate::start_error::StartError;
 use crate::transport::{
     Credentials, FAILURE_PAUSE, HANDSHAKE_TIMEOUT, LinkError, Listeners, Reader, remote_commands, temporary_identity,
 };
+
+/// How long an unconfirmed claim is reported. A running node repeats its claim several times within this period.
+const CLAIM_TTL: Duration = Duration::from_secs(10);
 
 /// A node that has connected and knows the secret.
 #[derive(Debug)]
@@ -39,16 +44,25 @@ impl FormerCluster {
 
     /// The cluster that `node` has introduced. `None`: it does not list the node `own`.
     pub(super) fn of(node: String, introduction: Introduction, own: &str) -> Option<Self> {
-        let Introduction { cluster: id, contacts, has_met_peers, .. } = introduction;
+        let Introduction { cluster: id, contacts, has_met_peers, may_be_outdated, .. } = introduction;
         let is_member = membership(&contacts, own)?;
-        Some(Self { node, is_member, is_recovered: false, leaves_peers: false, id, contacts, has_met_peers })
+        Some(Self {
+            node,
+            is_member,
+            is_recovered: false,
+            leaves_peers: false,
+            id,
+            contacts,
+            has_met_peers,
+            may_be_outdated,
+        })
     }
 
     /// Whether `own` has to join this cluster. Of two nodes that have always run alone and list each other, at most one gives way. A node
     /// that has had peers is not provisional, even if it is the last member of its cluster. Neither is one that was given its list later.
     fn takes_precedence_over(&self, own: &Membership) -> bool {
         let is_unused = own.is_unused.load(Ordering::Acquire);
-        let is_listed = own.peers.settings().peers.iter().any(|(name, _)| is_name_of(name, &self.node));
+        let is_listed = own.lists(&self.node);
         match (self.has_met_peers, own.peers.has_met_peers()) {
             (true, _) if is_unused => true,
             (true, false) => self.is_member || is_listed && own.formation.is_formed_without_peers(),
@@ -93,7 +107,42 @@ impl Membership {
 
     /// Reports a caller's cluster to the subscriber if this node has to join it. Returns whether it did.
     pub(crate) fn offer_former_cluster(&self, former: FormerCluster) -> bool {
-        former.takes_precedence_over(self).then(|| self.former_cluster.send_replace(Some(former))).is_some()
+        let gives_way = former.takes_precedence_over(self) && self.check_claim(&former);
+        gives_way.then(|| self.former_cluster.send_replace(Some(former))).is_some()
+    }
+
+    /// Whether a provisional node may act on a cluster's claim. Otherwise this records it as an [unconfirmed claim](Self::unconfirmed_claim).
+    ///
+    /// A node that is configured to run alone may have been removed from that cluster on purpose. Only a member with current metadata
+    /// can rule that out. The wait does not delay the cluster, because this node would join it without a vote.
+    pub(super) fn check_claim(&self, former: &FormerCluster) -> bool {
+        let settings = self.peers.settings();
+        let expects_cluster = self.is_unused.load(Ordering::Acquire)
+            || settings.uses_discovery
+            || settings.founder.is_some()
+            || self.lists(&former.node);
+        if expects_cluster || !former.may_be_outdated {
+            return true;
+        }
+        if self.unconfirmed_claim().is_none() {
+            tracing::warn!(
+                node = former.node,
+                "another cluster may have this node as a member; waiting for its majority to confirm that"
+            );
+        }
+        *self.unconfirmed_claim.lock() = Some((former.node.clone(), Instant::now()));
+        false
+    }
+
+    /// A running node of another cluster that lists this one as a member, but may have outdated metadata.
+    pub fn unconfirmed_claim(&self) -> Option<String> {
+        let (node, received) = self.unconfirmed_claim.lock().clone()?;
+        (received.elapsed() < CLAIM_TTL).then_some(node)
+    }
+
+    /// Whether the configured node list has this node.
+    fn lists(&self, node: &str) -> bool {
+        self.peers.settings().peers.iter().any(|(name, _)| is_name_of(name, node))
     }
 
     async fn await_former_cluster(&self, is_unused: bool) -> FormerCluster {
@@ -107,19 +156,31 @@ impl Membership {
 }
 
 /// Waits for a node that knows the secret, and closes its connection. The caller retries until this node is in cluster mode.
+/// A `provisional` node ignores the claims that fail its check for current metadata.
 ///
 /// # Errors
 /// The secret or the certificates cannot be used, or the address not be listened on.
-pub async fn asked_to_join(settings: &ClusterSettings) -> Result<Caller, StartError> {
+pub async fn asked_to_join(
+    settings: &ClusterSettings,
+    provisional: Option<Arc<Membership>>,
+) -> Result<Caller, StartError> {
     let credentials = Credentials::load(settings)?;
     let Some(address) = settings.listen else { return std::future::pending().await };
     let listeners = Listeners::bind(address, settings.alternate_port).await?;
     let local = temporary_identity(settings)?;
-    Ok(listeners.accept_until(|socket, peer| identify(socket, peer, credentials.clone(), local.clone())).await)
+    Ok(listeners
+        .accept_until(|socket, peer| identify(socket, peer, credentials.clone(), local.clone(), provisional.clone()))
+        .await)
 }
 
-/// Returns `None` if the caller is not a node, or has another secret.
-async fn identify(socket: TcpStream, peer: SocketAddr, credentials: Credentials, local: Local) -> Option<Caller> {
+/// Returns `None` if the caller is not a node, has another secret, or has an unconfirmed claim.
+async fn identify(
+    socket: TcpStream,
+    peer: SocketAddr,
+    credentials: Credentials,
+    local: Local,
+    provisional: Option<Arc<Membership>>,
+) -> Option<Caller> {
     match timeout(HANDSHAKE_TIMEOUT, credentials.open(socket, Role::Listener, local.clone())).await {
         Ok(Ok((reader, writer, established))) if established.is_cli => {
             remote_commands::accept(peer, reader, writer, established);
@@ -129,6 +190,14 @@ async fn identify(socket: TcpStream, peer: SocketAddr, credentials: Credentials,
         Ok(Ok((mut reader, _writer, established))) => {
             let name = established.name.clone();
             let former = FormerCluster::of_caller(&mut reader, established, &local).await;
+            if let (Some(former), Some(own)) = (&former, provisional)
+                && former.is_member
+                && !own.check_claim(former)
+            {
+                // The caller reconnects as soon as this connection closes.
+                tokio::time::sleep(FAILURE_PAUSE).await;
+                return None;
+            }
             Some(former.map_or(Caller::Newcomer(name), Caller::FormerCluster))
         }
         Ok(Err(LinkError::Probe)) => None,

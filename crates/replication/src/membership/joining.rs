@@ -286,6 +286,8 @@ pub(crate) struct Introduction {
     pub(crate) has_met_peers: bool,
     /// It has received the cluster's metadata.
     pub(crate) has_data: bool,
+    /// It may have missed a change of the members.
+    pub(crate) may_be_outdated: bool,
     /// The feature levels of the node and of all nodes that it has met, including removed ones.
     levels: Vec<FeatureLevel>,
 }
@@ -310,7 +312,7 @@ pub(crate) async fn read_introduction(
     let (mut inbox, mut buffer) = (Inbox::default(), vec![0; 4096]);
     inbox.input(&rest);
     let (mut standing, mut nodes, mut has_met_peers, mut has_data) = (None, None, true, false);
-    let mut levels = Vec::new();
+    let (mut levels, mut may_be_outdated) = (Vec::new(), false);
     let unreadable = |_| std::io::Error::other("cannot decode the peer's response");
     loop {
         while let Some((_, bytes)) = inbox.next_message().map_err(unreadable)? {
@@ -320,7 +322,16 @@ pub(crate) async fn read_introduction(
                     standing = Announcement::decode(&sent, node).ok().map(|sent| sent.standing)
                 }
                 Ok(NodeMessage::Nodes(sent)) => nodes = Some(sent),
-                Ok(NodeMessage::NodeStatus { level, others, histories, has_data: reported, .. }) => {
+                Ok(NodeMessage::NodeStatus {
+                    level,
+                    others,
+                    histories,
+                    has_data: reported,
+                    may_be_outdated: lacks_lease,
+                    ..
+                }) => {
+                    // A later status does not describe the node list.
+                    may_be_outdated |= lacks_lease;
                     levels = others.iter().map(|(_, other)| *other).chain([level]).collect();
                     has_data = reported;
                     has_met_peers = !others.is_empty() || histories.is_empty();
@@ -335,6 +346,7 @@ pub(crate) async fn read_introduction(
                     contacts: std::mem::take(nodes),
                     has_met_peers,
                     has_data,
+                    may_be_outdated,
                     levels,
                 }),
                 _ => None,

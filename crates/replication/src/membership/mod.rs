@@ -21,6 +21,7 @@ use metadata::NodeRecord;
 use parking_lot::{Mutex, RwLock};
 use storage::{GroupId, Snapshots, StorageError};
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 
 pub use self::placement::ClusterNode;
 use self::restart_guard::RestartGuard;
@@ -74,6 +75,8 @@ pub struct Membership {
     dismissal: watch::Sender<Option<Dismissal>>,
     /// Another cluster that lists this node as a member. It is looked for only while there is a subscriber.
     former_cluster: watch::Sender<Option<FormerCluster>>,
+    /// The sender and the arrival time of the last claim that [`Self::check_claim`] has rejected.
+    unconfirmed_claim: Mutex<Option<(String, Instant)>>,
     /// The subscriber of `former_cluster` has never served a client.
     is_unused: AtomicBool,
     /// That subscriber has received a cluster, and stops the broker.
@@ -103,6 +106,7 @@ impl Membership {
             members_changed: Notify::new(),
             dismissal: watch::Sender::default(),
             former_cluster: watch::Sender::default(),
+            unconfirmed_claim: Mutex::default(),
             is_unused: AtomicBool::new(false),
             is_giving_way: AtomicBool::new(false),
             recovered_cluster: watch::Sender::default(),
@@ -290,6 +294,7 @@ impl Membership {
                 id: recovered,
                 contacts: self.formation.contacts(),
                 has_met_peers: true,
+                may_be_outdated: false,
             };
             self.recovered_cluster.send_replace(Some(cluster));
             return;

@@ -127,7 +127,7 @@ impl QuorumCheck {
         let own = self.own.clone();
         let mut listener = Box::pin(async {
             loop {
-                match asked_to_join(&own).await {
+                match asked_to_join(&own, None).await {
                     Ok(Caller::FormerCluster(former)) => break former.contacts,
                     Ok(Caller::Newcomer(_)) => {}
                     Err(_) => break Vec::new(),

@@ -111,6 +111,8 @@ pub enum NodeMessage {
         links: Vec<MemberId>,
         /// The disk space that shard moves may use on the sender. It is sent only together with `free_bytes`. Older nodes do not report it.
         room_bytes: Option<u64>,
+        /// The sender does not hold the metadata lease. It is sent only together with `room_bytes`. Older nodes do not report it.
+        may_be_outdated: bool,
     },
     /// A message for the consumer that takes direct replies under this key.
     DirectReply { key: [u8; 22], message: Message },
@@ -197,6 +199,7 @@ impl NodeMessage {
                 is_standby,
                 links,
                 room_bytes,
+                may_be_outdated,
             } => {
                 out.byte(5);
                 out.number(*run);
@@ -222,7 +225,10 @@ impl NodeMessage {
                         out.flag(*is_standby);
                         out.number(links.len().min(MAX_NODES) as u64);
                         links.iter().take(MAX_NODES).for_each(|member| out.number(member.raw()));
-                        room_bytes.iter().for_each(|&bytes| out.number(bytes));
+                        if let Some(bytes) = room_bytes {
+                            out.number(*bytes);
+                            out.flag(*may_be_outdated);
+                        }
                     }
                 }
             }
@@ -416,6 +422,7 @@ fn read_status(input: &mut Reader<'_>) -> Read<NodeMessage> {
     let count = if input.rest.is_empty() { 0 } else { input.as_::<usize>().filter(|count| *count <= MAX_NODES)? };
     let links = (0..count).map(|_| MemberId::from_raw(input.number()?)).collect::<Read<_>>()?;
     let room_bytes = if input.rest.is_empty() { None } else { Some(input.number()?) };
+    let may_be_outdated = !input.rest.is_empty() && input.byte()? == 1;
     Some(NodeMessage::NodeStatus {
         run,
         alarms,
@@ -427,6 +434,7 @@ fn read_status(input: &mut Reader<'_>) -> Read<NodeMessage> {
         is_standby,
         links,
         room_bytes,
+        may_be_outdated,
     })
 }
 

@@ -240,7 +240,7 @@ proptest! {
         let others = [
             NodeMessage::Changes(bytes.clone()),
             NodeMessage::Formation(bytes.clone()),
-            NodeMessage::NodeStatus { run: first, alarms: key[0] & 3, level, others: vec![(second, FeatureLevel(key[1]))], histories: vec![(second, RunHistory::default().with_run(first))], has_data: key[2] > 127, free_bytes: (key[3] > 127).then_some(second), is_standby: key[3] > 191, links: cluster::MemberId::from_raw(first).filter(|_| key[3] > 127).into_iter().collect(), room_bytes: (key[3] > 159).then_some(first) },
+            NodeMessage::NodeStatus { run: first, alarms: key[0] & 3, level, others: vec![(second, FeatureLevel(key[1]))], histories: vec![(second, RunHistory::default().with_run(first))], has_data: key[2] > 127, free_bytes: (key[3] > 127).then_some(second), is_standby: key[3] > 191, links: cluster::MemberId::from_raw(first).filter(|_| key[3] > 127).into_iter().collect(), room_bytes: (key[3] > 159).then_some(first), may_be_outdated: key[3] > 207 },
             NodeMessage::DirectReply { key, message },
             NodeMessage::Progress(Progress::Applied(first)),
             NodeMessage::Progress(Progress::LeaseRequest { asked_at_us: first, applied: second }),

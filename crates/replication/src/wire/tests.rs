@@ -155,6 +155,7 @@ fn the_feature_level_is_compatible_with_the_bits_of_older_nodes() {
         is_standby: false,
         links: Vec::new(),
         room_bytes: None,
+        may_be_outdated: false,
     };
     let history = RunHistory::default().with_run(7);
     let encodings: [(_, &[u8]); 4] = [

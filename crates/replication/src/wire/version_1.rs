@@ -127,6 +127,7 @@ fn messages() -> Vec<NodeMessage> {
             is_standby: false,
             links: Vec::new(),
             room_bytes: None,
+            may_be_outdated: false,
         },
         NodeMessage::DirectReply { key: [9; 22], message: Message::from_parts(b"\0\x01k", b"\0\0", b"body") },
         NodeMessage::Progress(Progress::Applied(7)),

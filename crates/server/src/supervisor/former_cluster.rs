@@ -51,8 +51,8 @@ impl std::error::Error for ClusterDissolved {}
 /// Returns when a node without data cannot be admitted any more, and can find another cluster by itself.
 pub(crate) async fn cluster_dissolved(config: &Config, broker: &Broker) -> ClusterDissolved {
     // A node that is being repaired can have messages outside its log.
-    let can_start_over = broker.settings().cluster.as_ref().is_some_and(|own| knows_peers(config, own))
-        && !broker::is_repairing(&config.data_dir);
+    let can_start_over =
+        broker.settings().cluster.as_ref().is_some_and(knows_peers) && !broker::is_repairing(&config.data_dir);
     if !can_start_over {
         return std::future::pending().await;
     }
@@ -64,8 +64,8 @@ pub(crate) async fn cluster_dissolved(config: &Config, broker: &Broker) -> Clust
     ClusterDissolved
 }
 
-fn knows_peers(config: &Config, own: &ClusterSettings) -> bool {
-    own.peers.len() > 1 || config.cluster.discovery.is_some()
+fn knows_peers(own: &ClusterSettings) -> bool {
+    own.peers.len() > 1 || own.uses_discovery
 }
 
 /// Records that an operator has reset or recovered the node, so that it is separate on purpose.
@@ -94,7 +94,7 @@ impl Supervisor {
             return Ok(());
         }
         // A node that knows its peers asks them.
-        let former = if knows_peers(&config, &own) { None } else { listen(&own).await };
+        let former = if knows_peers(&own) { None } else { listen(&own).await };
         let Some(former) = former else {
             if let Err(error) = broker::mark_founded_on_empty_disk(data_dir, true) {
                 tracing::debug!(%error, "cannot mark the data directory as provisional");
@@ -208,7 +208,7 @@ async fn listen(own: &ClusterSettings) -> Option<FormerCluster> {
     let claim = async {
         loop {
             // The start reports an address or a secret that cannot be used.
-            if let Caller::FormerCluster(former) = broker::asked_to_join(own).await.ok()? {
+            if let Caller::FormerCluster(former) = broker::asked_to_join(own, None).await.ok()? {
                 return Some(former);
             }
         }

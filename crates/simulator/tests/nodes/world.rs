@@ -218,6 +218,7 @@ fn settings(host: &Host, index: usize) -> Settings {
         alternate_port: None,
         address: name.clone(),
         lost_after_ms: host.lost_after_ms,
+        uses_discovery: false,
         full_restart_timeout_ms: 1000,
         tls: None,
         peers,
