@@ -25,8 +25,6 @@ pub const FRAGMENT_BYTES: usize = 256 << 10;
 const HEADER_BYTES: usize = 12;
 /// Read at once when a header is due: many small messages, and not much of a long one, whose bytes then go straight to their place.
 const READ_BYTES: usize = 16 << 10;
-/// Memory that a message gets before its bytes are there: an entry of a log fits.
-const EARLY_BYTES: usize = 1 << 20;
 
 /// How many fragments each class may send before the others get a turn, if all have something to send. Control goes before
 /// all others anyway.
@@ -206,8 +204,9 @@ impl Inbox {
                 return Err(Malformed("message is too long"));
             }
             self.input.advance(HEADER_BYTES);
-            // A buffer of its own, of just the size: what is kept of the message keeps nothing else in memory.
-            partial.bytes.reserve(length + rest.min(EARLY_BYTES));
+            // Each message gets a buffer of its exact size, so it is never moved and keeps no other data in memory. The pages stay
+            // untouched until their bytes arrive.
+            partial.bytes.reserve(length + rest);
             partial.rest = rest;
             self.open = Some((class, partial.bytes.len() + length));
         }
@@ -264,6 +263,17 @@ mod tests {
             let expected: Vec<_> = lengths.iter().enumerate().map(|(fill, length)| (fill as u8, *length)).collect();
             assert_eq!(arrived, [&expected[..], &expected].concat());
         }
+    }
+
+    #[test]
+    fn a_large_message_gets_a_buffer_of_its_size() {
+        let (mut outbox, mut inbox, length) = (Outbox::default(), Inbox::default(), 6 << 20);
+        outbox.push(message(Class::Append, length, 1));
+        while outbox.waiting() > 0 {
+            outbox.next_fragment().iter().for_each(|part| inbox.input(part));
+        }
+        let (_, bytes) = inbox.next_message().unwrap().expect("the message is complete");
+        assert_eq!(bytes.try_into_mut().expect("the buffer has one owner").capacity(), length);
     }
 
     #[test]
