@@ -173,7 +173,7 @@ impl Operation {
                 term: entry.term,
                 tag: entry.tag,
                 length: entry.payload_bytes() as u32,
-                crc: crc32c::crc32c_append(crc32c::crc32c(&entry.payload), &entry.tail),
+                crc: crc32c::crc32c_append(crc_fast::crc32_iscsi(&entry.payload), &entry.tail),
             }),
             Operation::HardState(state) => Record::HardState { group, state: state.clone() },
             Operation::Truncate { from } => Record::Truncate { group, from: *from },
