@@ -8,6 +8,7 @@ mod capture;
 mod connected_clients;
 mod copies;
 mod copy;
+mod dead_letter_policies;
 mod forecast;
 mod live_messages;
 mod live_queues;

@@ -17,6 +17,7 @@ use serde_json::Value;
 use shovel::STOPPED;
 use topology::QueueRecord;
 
+use super::dead_letter_policies::add_dead_letter_policies;
 use super::live_queues::LiveQueues;
 use super::mqtt_sessions::MqttPlan;
 use super::pending_definitions::default_binding;
@@ -353,6 +354,7 @@ impl Admin {
         let emptied = purged.map(|(entry, _)| (entry.vhost.as_str(), entry.name.as_str())).chain(recreated).collect();
         if if_exists == IfExists::Merge {
             report.problems.extend(withhold_privileged(document, &existing));
+            add_dead_letter_policies(document, &plan.policies, &existing);
         }
         if is_of_other_cluster {
             let backup::Manifest { definitions, cluster_name: original, .. } = &plan.manifest;
