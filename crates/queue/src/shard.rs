@@ -10,6 +10,7 @@ use self::lag::Lag;
 use self::service::OP_ALLOWANCE;
 use crate::early::Aliases;
 use crate::host::{Budgets, Context, Slice};
+use crate::usage::NODE_STOP_MS;
 use crate::{
     Activity, Admission, Batch, Departure, Effect, Enqueue, FailedLetter, FailoverTimeouts, Garbage, Machine, Message,
     Op, Outcome, QueueId, Release, Reply, Sequence, Stamp, Token,
@@ -501,7 +502,7 @@ impl Shard {
                 machine.set_now(now);
                 let was_consumer = machine.detach_with(consumer, requeue.then_some(outcome));
                 cx.host.consumer_ended(consumer);
-                machine.used(latest);
+                machine.used(if departure == Departure::Client { latest } else { latest.saturating_add(NODE_STOP_MS) });
                 let is_unused = was_consumer && machine.settings().auto_delete && machine.counts().consumers == 0;
                 if is_unused && (departure == Departure::Client || !machine.settings().durable) {
                     self.auto_delete(queue, effects);

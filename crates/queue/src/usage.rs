@@ -6,6 +6,10 @@ use crate::{ConsumerId, FailoverTimeouts, Journal, Machine};
 /// the queue at most that much longer.
 const USE_ROUNDED_TO: u64 = 16;
 
+/// A consumer that ends with its node counts as a use for this much longer. The node takes up to five seconds to close its connections,
+/// and its clients cannot reconnect meanwhile.
+pub(crate) const NODE_STOP_MS: u64 = 10_000;
+
 impl ConsumerId {
     /// The reserved number of a shovel's consumer on a durable auto-delete queue. The queue outlives this consumer, because the shovel
     /// reconnects. A leader of an earlier release treats it as any other consumer.

@@ -129,3 +129,18 @@ fn messages_that_are_read_back_take_no_more_memory_than_their_own() {
     let grown = node.resident_bytes().saturating_sub(before);
     assert!(grown < 100 << 20, "{grown} bytes for a megabyte of messages");
 }
+
+#[test]
+fn a_queue_does_not_expire_while_its_node_waits_for_clients_to_close() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let node = Node::start_as(Setup::on(&directory.path().join("data")));
+    let mut busy = Wire::open(&node);
+    busy.call(queue_declare("q").with(|m| m.durable = true));
+    busy.call(consume("q", "worker"));
+    node.ctl_ok(&["set_policy", "unused", "^q$", r#"{"expires":4000}"#]);
+    busy.publish("", "q", "kept");
+    busy.delivery();
+    // The client does not answer the close, so the stop takes five seconds.
+    ["stop_app", "start_app"].into_iter().for_each(|command| _ = node.ctl_ok(&[command]));
+    Wire::open(&node).has_ready("q", 1);
+}
