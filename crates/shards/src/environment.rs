@@ -134,6 +134,10 @@ impl Environment for NodeEnvironment<'_> {
         !peers.is_standby(node) && (is_up() || !peers.has_ended(any_incarnation) || is_up())
     }
 
+    fn may_be_cut_off(&self) -> bool {
+        !self.context.peers().had_time_to_connect()
+    }
+
     fn is_draining(&self, node: Option<MemberId>) -> bool {
         self.context.groups().is_draining(node.unwrap_or(self.context.peers().me()))
     }

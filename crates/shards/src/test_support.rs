@@ -48,6 +48,11 @@ pub(crate) struct FakeNode {
     pub(crate) is_lease_expired: Cell<bool>,
     pub(crate) is_log_full: Cell<bool>,
     pub(crate) is_draining: Cell<bool>,
+    pub(crate) is_cut_off: Cell<bool>,
+    /// A queue whose declaration this node has not applied.
+    pub(crate) unknown_queue: Cell<Option<QueueId>>,
+    /// A queue whose settings this node has.
+    pub(crate) declared_queue: Cell<Option<QueueId>>,
     pub(crate) has_older_peer: Cell<bool>,
     pub(crate) dead_node: Cell<Option<MemberId>>,
     pub(crate) disconnected_timeout_ms: Cell<u64>,
@@ -95,8 +100,8 @@ impl SettingsSource for &FakeNode {
         None
     }
 
-    fn queue_settings(&self, _: QueueId) -> Option<Settings> {
-        None
+    fn queue_settings(&self, queue: QueueId) -> Option<Settings> {
+        (self.declared_queue.get() == Some(queue)).then(durable::follower_settings)
     }
 
     fn has_metadata_lease(&self, _: &mut LeaseCheck) -> bool {
@@ -145,6 +150,10 @@ impl Environment for &FakeNode {
         self.dead_node.get() != Some(node)
     }
 
+    fn may_be_cut_off(&self) -> bool {
+        self.is_cut_off.get()
+    }
+
     fn is_draining(&self, _: Option<MemberId>) -> bool {
         self.is_draining.get()
     }
@@ -153,8 +162,8 @@ impl Environment for &FakeNode {
         true
     }
 
-    fn knows_declaration(&self, _: QueueId) -> bool {
-        true
+    fn knows_declaration(&self, queue: QueueId) -> bool {
+        self.unknown_queue.get() != Some(queue)
     }
 
     fn hold(&self, buffer: Vec<u8>) -> Bytes {

@@ -249,8 +249,8 @@ impl Shard {
         }
     }
 
-    /// Some nodes have not reported their consumers and unacknowledged messages to this new leader. Until [`Self::end_reports`], no
-    /// queue is deleted as unused, and no purge or limit removes messages that they may hold. It must precede [`Self::begin`].
+    /// Some nodes have not reported their consumers and unacknowledged messages to this leader. Until [`Self::end_reports`], no
+    /// queue is deleted as unused, and no purge or limit removes messages that they may hold. A new leader calls it before [`Self::begin`].
     pub fn await_reports(&mut self) {
         self.queues.values_mut().for_each(|entry| entry.machine.reservation.awaits_reports = true);
     }

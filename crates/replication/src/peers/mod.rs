@@ -16,7 +16,7 @@ use cluster::formation::Id;
 use cluster::wire::{Class, Outgoing, encode_user};
 use inboxes::{ExchangeStateSync, ReplyKey, names};
 use metadata::{NodeRecord, OwnerNode};
-use parking_lot::{RwLock, RwLockReadGuard};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use rustc_hash::FxHashMap;
 use storage::Snapshots;
 use tokio::sync::mpsc;
@@ -98,6 +98,8 @@ pub struct Peers {
     admission_level: AtomicU8,
     /// The disk space that shard moves may use on this node.
     room_bytes: AtomicU64,
+    /// When this node last was not connected to a majority of the metadata voters. It starts without one.
+    cut_off_at: Mutex<Duration>,
     requests: Requests,
     /// The next unused number for a forwarding session.
     next_session: AtomicU64,
@@ -138,6 +140,7 @@ impl Peers {
             common_level: AtomicU8::new(0),
             admission_level: AtomicU8::new(0),
             room_bytes: AtomicU64::new(u64::MAX),
+            cut_off_at: Mutex::default(),
             requests: Requests::new(admin_requests),
             next_session: AtomicU64::new(1),
             pauses: PauseDetector::new(SHORT_PAUSE),
@@ -419,19 +422,29 @@ impl Peers {
     /// Declares the nodes dead whose timeout has expired. A node cannot come up again while `report` runs.
     ///
     /// A closed connection does not prove that its node has exited, because a proxy or a firewall can reset it. The short timeout therefore
-    /// runs only while this node is connected to a majority, and no connected node has a link to that node. The long timeout always runs.
+    /// runs only while no connected node has a link to that node.
+    ///
+    /// No timeout runs while this node lacks a majority. It can still lead a shard whose consumers are on the other side of the partition.
     pub(crate) fn expire_dead_nodes(&self, has_majority: impl FnOnce() -> bool, report: impl Fn(MemberId)) {
+        let (now, timeouts) = (self.now(), self.timeouts());
+        let is_absent = |member: MemberId| member != self.me && self.link(member).is_none();
+        let is_cut_off = self.members().into_iter().any(is_absent) && !has_majority();
+        if is_cut_off {
+            *self.cut_off_at.lock() = now;
+        }
         if self.states.read().iter().all(|peer| peer.dead_at.is_none()) {
             return;
         }
-        let (has_majority, now, timeouts) = (has_majority(), self.now(), self.timeouts());
         let mut states = self.states.write();
         let linked: BTreeSet<MemberId> = reported_links(&states).collect();
         for peer in states.iter_mut() {
             let Some(dead_at) = &mut peer.dead_at else { continue };
-            if !has_majority || linked.contains(&peer.member) {
+            // A probe has no incarnation.
+            if is_cut_off && peer.incarnation != 0 {
+                *dead_at = now + timeouts.node_dead(false);
+            } else if linked.contains(&peer.member) {
                 let latest = peer.disconnected_at + timeouts.node_dead(false);
-                *dead_at = (now + timeouts.node_dead(true)).max(*dead_at).min(latest);
+                *dead_at = (now + timeouts.node_dead(true)).min(latest).max(*dead_at);
             }
             if *dead_at <= now {
                 peer.dead_at = None;
@@ -447,12 +460,17 @@ impl Peers {
         table.retain_remote_slots(|owner| states.iter().any(|peer| peer.member.raw() == owner) || is_in_use(owner));
     }
 
+    /// Whether this node has had a majority for so long that all running nodes of that majority have connected.
+    pub fn had_time_to_connect(&self) -> bool {
+        self.now() > *self.cut_off_at.lock() + self.timeouts().node_dead(false)
+    }
+
     /// Whether an incarnation has ended, as far as this node can tell.
     pub fn has_ended(&self, owner: OwnerNode) -> bool {
         if owner.member == self.me.raw() {
             return owner.run != self.incarnation;
         }
-        let had_time_to_connect = self.now() > self.timeouts().node_dead(false);
+        let had_time_to_connect = self.had_time_to_connect();
         let peers = self.states.read();
         match peers.iter().find(|peer| peer.member.raw() == owner.member) {
             Some(peer) if peer.is_up => peer.incarnation != 0 && peer.incarnation != owner.run,

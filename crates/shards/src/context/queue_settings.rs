@@ -178,16 +178,20 @@ impl ShardContext {
 
     /// Runs `install`, which replaces the metadata by another node's snapshot, and passes the result on to the shards.
     pub fn replace_metadata(&self, install: impl FnOnce()) {
+        let applied_before = self.directory().metadata_applied();
         let whole = self.metadata_install.write();
         install();
         drop(whole);
         self.metadata_restored();
         for vhost in self.directory().vhosts() {
-            for record in vhost.read().queues() {
-                if matches!(record.location, QueueLocation::LocalMemory(_)) {
+            for record in vhost.read().all_queues() {
+                let has_queues = self.has_queues_of(self.slot(record));
+                // A shard's leader can keep its term while its node misses declarations.
+                let is_missed = record.location.is_durable() && metadata::index_of(record.id) > applied_before;
+                if is_missed && has_queues || matches!(record.location, QueueLocation::LocalMemory(_)) {
                     self.queue_created(&vhost, record);
                 }
-                if self.has_queues_of(self.slot(record)) {
+                if has_queues {
                     self.queue_settings_changed(record);
                 } else {
                     self.mark_settings_changed(record);

@@ -72,6 +72,8 @@ pub(crate) trait Environment: SettingsSource + Transport {
     fn consumer_disconnected_timeout_ms(&self, queue: QueueId) -> u64;
     /// Whether another node can have clients: it is not a standby, and is not considered dead.
     fn may_have_clients(&self, node: MemberId) -> bool;
+    /// Whether this node lacks a majority of the cluster, or has only just regained it.
+    fn may_be_cut_off(&self) -> bool;
     /// Whether a node is stopping gracefully, or is in maintenance mode. `None` stands for this node.
     fn is_draining(&self, node: Option<MemberId>) -> bool;
     /// Whether the metadata has a record of this queue.
@@ -163,6 +165,7 @@ impl Leader {
                 late_until_ms: started_ms + election.late_timeout_ms,
                 awaited: election.forwarders,
                 awaited_until_ms: started_ms + election.hello_timeout_ms,
+                disconnected: BTreeSet::new(),
                 due_at_ms: Some(started_ms),
             },
             settings: SettingsGate::for_new_leader(),
@@ -246,6 +249,9 @@ impl Leader {
 
     /// Serves the waiting batches, delivers, and closes the entry if it is due. [`Self::propose`] must follow.
     pub(crate) fn end_turn(&mut self, now_ms: u64, cx: &mut Context<'_, impl Environment>) {
+        if self.reports.await_disconnected(now_ms, &cx.env) {
+            cx.queues.await_reports();
+        }
         if self.reports.expire(now_ms, &cx.env) {
             cx.queues.end_reports();
         }

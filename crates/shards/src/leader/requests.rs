@@ -42,7 +42,10 @@ impl Leader {
         }
         let (from, session, request) = match input {
             LeaderInput::Forwarded { from, session, request } => (from, session, request),
-            LeaderInput::ForwarderLost(node) => return self.disconnected.disconnect(node, cx),
+            LeaderInput::ForwarderLost(node) => {
+                self.reports.disconnected.remove(&node);
+                return self.disconnected.disconnect(node, cx);
+            }
         };
         if let Request::Hello { term, .. } = request {
             if term.is_some_and(|term| term < self.term) {
@@ -69,6 +72,7 @@ impl Leader {
     /// A node has disconnected. Clients no longer wait for its report, but it stays late.
     pub(crate) fn stop_awaiting(&mut self, node: MemberId) {
         self.reports.awaited.remove(&node);
+        self.reports.disconnected.insert(node);
     }
 
     /// Whether an input may be handled now. Only the start and the end of a session overtake deferred requests.
@@ -85,7 +89,12 @@ impl Leader {
             LeaderInput::Forwarded { request: Request::Batch(batch), .. } => {
                 // Forwarded settings lack message groups and rates, so a consumer waits until this node knows its queue.
                 let knows_queues = batch.ops.iter().all(|op| match op {
-                    Op::Attach { queue, .. } | Op::Get { queue, .. } => cx.env.knows_declaration(*queue),
+                    Op::Attach { queue, .. } | Op::Get { queue, .. } => {
+                        cx.env.knows_declaration(*queue) && self.prepare_queue(*queue, cx)
+                    }
+                    Op::Enqueue(enqueue) => {
+                        enqueue.targets.as_slice().iter().all(|queue| self.prepare_queue(*queue, cx))
+                    }
                     _ => true,
                 });
                 // The declaration may have been applied during this turn.

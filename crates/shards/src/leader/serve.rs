@@ -257,6 +257,20 @@ impl Leader {
         }
     }
 
+    /// Creates a declared queue whose creation has not arrived, because its senders have restarted. Returns `false` while this node's
+    /// metadata cannot tell such a queue from a deleted one.
+    #[inline]
+    pub(super) fn prepare_queue(&mut self, queue: QueueId, cx: &mut Context<'_, impl Environment>) -> bool {
+        if cx.queues.queue(queue).is_some() {
+            return true;
+        }
+        let is_known = cx.env.knows_declaration(queue);
+        if let Some(settings) = cx.env.queue_settings(queue) {
+            self.create(queue, &settings, cx);
+        }
+        is_known
+    }
+
     fn create(&mut self, queue: QueueId, received: &Settings, cx: &mut Context<'_, impl Environment>) {
         // The sender may not have applied the queue's deletion yet.
         if !cx.queues.is_ended(queue) {

@@ -507,6 +507,43 @@ fn rule_17_the_wait_ends_with_the_report_the_death_of_the_node_or_the_timeout() 
 }
 
 #[test]
+fn rule_17_the_wait_does_not_time_out_without_a_majority() {
+    let mut it = with_late_node(|_| {});
+    it.node.is_cut_off.set(true);
+    it.send(2, [Op::Delete { queue: QUEUE, if_unused: true, if_empty: false, token: Some(TOKEN) }]);
+    assert_events!(it.run_for(30_000), []);
+    assert_events!(report_late_consumer(&mut it), [Event::Reply { reply: Reply::InUse, .. }, _]);
+}
+
+#[test]
+fn rule_17_a_queue_does_not_expire_on_the_minority_side() {
+    for is_cut_off in [true, false] {
+        let mut it = Fixture::new(expire_after(2000).map(|limits| *limits));
+        it.node.is_cut_off.set(is_cut_off);
+        it.leader.stop_awaiting(member(2));
+        it.run_for(30_000);
+        assert_eq!(it.queues.queue(QUEUE).is_some(), is_cut_off);
+        it.reconnect();
+        it.run_for(3000);
+        assert!(it.queues.queue(QUEUE).is_none(), "the returning node has not used it");
+    }
+}
+
+#[test]
+fn rule_19_a_publish_waits_for_the_declaration_of_a_queue_whose_creation_was_lost() {
+    let (mut it, queue) = (Fixture::new(None), QueueId(2));
+    let Op::Enqueue(enqueue) = publish(1) else { unreachable!("it is a publish") };
+    it.node.unknown_queue.set(Some(queue));
+    it.send(1, [Op::Enqueue(queue::Enqueue { targets: queue::Targets::One(queue), ..enqueue })]);
+    assert_events!(it.commit(), []);
+    it.node.declared_queue.set(it.node.unknown_queue.take());
+    it.turn();
+    assert!(it.has_proposed(|op| matches!(op, LogOp::Create { queue: created } if *created == queue)));
+    assert_events!(it.commit(), [Event::BatchDone { .. }]);
+    assert_eq!(it.queues.queue(queue).expect("it was created").counts().ready, 1);
+}
+
+#[test]
 fn rule_17_a_postponed_removal_spares_newer_messages() {
     let (queue, token) = (QUEUE, Some(TOKEN));
     let delete = Op::Delete { queue, if_unused: true, if_empty: false, token };
