@@ -212,6 +212,7 @@ impl Group {
     pub(super) fn may_vote(&self, request: &Message, now: Duration) -> bool {
         (now >= self.no_votes_until || request.context == CAMPAIGN_TRANSFER)
             && !self.is_of_other_history(request)
+            && !self.may_both_be_former_replicas(request.from)
             && self.removal_index().is_none()
     }
 

@@ -55,6 +55,17 @@ impl Group {
             risk.filter(|_| applies).map(|risk| FirstElection { risk, log_ends: BTreeMap::new(), is_wait_over: false });
     }
 
+    pub(crate) fn set_assigned_replicas(&mut self, replicas: Option<Vec<MemberId>>) {
+        self.assigned_replicas = replicas;
+    }
+
+    /// Whether the group may have moved away from both this member and a candidate. A restored disk lacks its tombstone, so such nodes
+    /// could form a majority of their old configuration.
+    pub(super) fn may_both_be_former_replicas(&self, candidate: u64) -> bool {
+        let is_other = |replica: &MemberId| *replica != self.me && replica.raw() != candidate;
+        !self.is_history_confirmed() && self.assigned_replicas.as_ref().is_some_and(|it| it.iter().all(is_other))
+    }
+
     /// Stops waiting for further reports, and discards those of disconnected voters.
     pub(crate) fn waive_absent_voters(&mut self, is_connected: impl Fn(MemberId) -> bool) {
         if let Some(first) = &mut self.first_election {
@@ -74,7 +85,9 @@ impl Group {
     pub(crate) fn awaited_voters(&self) -> Option<AwaitedVoters> {
         let first = self.first_election.as_ref()?;
         let absent: Vec<_> = self.other_voters().filter(|voter| !first.log_ends.contains_key(voter)).collect();
-        let has_majority = self.leader().is_none() && self.configuration().quorum(|voter| !absent.contains(&voter));
+        let is_placed = self.assigned_replicas.as_ref().is_none_or(|replicas| !replicas.is_empty());
+        let has_majority =
+            is_placed && self.leader().is_none() && self.configuration().quorum(|voter| !absent.contains(&voter));
         Some(AwaitedVoters { absent, has_majority })
     }
 

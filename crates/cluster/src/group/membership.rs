@@ -17,7 +17,7 @@ pub(crate) struct Desired {
 }
 
 impl Group {
-    /// Who should vote in the group, and who should have its entries all the same. The leader sees to it; others remember it for when they lead.
+    /// Sets the desired voters and learners. Only a leader acts on them.
     pub(crate) fn set_desired(&mut self, mut voters: Vec<MemberId>, mut learners: Vec<MemberId>) {
         voters.sort_unstable();
         voters.dedup();
@@ -96,7 +96,7 @@ impl Group {
             *change == MemberChange::Remove(self.me) || *change == MemberChange::Learner(self.me)
         };
         if changes.iter().any(is_own) {
-            // A member that ceases to vote cannot lead; the heir will see to that.
+            // A leader must be a voter, so the next leader makes this change.
             if let Some(transferee) = self.transferee(|member| voters.contains(&member) && is_reachable(member)) {
                 self.transfer(transferee);
                 return;

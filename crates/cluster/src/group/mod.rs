@@ -173,6 +173,8 @@ pub(crate) struct Group {
     inherited: Option<Inherited>,
     /// Set while this member restricts its first election.
     first_election: Option<FirstElection>,
+    /// See [`crate::Node::set_assigned_replicas`].
+    assigned_replicas: Option<Vec<MemberId>>,
     /// Delays the replacement of those entries until the application has saved them.
     superseded: superseded::Superseded,
     /// Where the terms began that were elected while a member was absent, oldest first.

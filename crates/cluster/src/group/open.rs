@@ -36,10 +36,10 @@ pub struct GroupStart {
     pub group: GroupId,
     /// The user's durable state is that of this index. 0: it has none.
     pub applied: Index,
-    /// The voters that formation agreed on, if the group is to be made by this start. A group that is there keeps its own.
+    /// The voters that formation agreed on, if this start creates the group. An existing group keeps its configuration.
     /// Empty on a node that joins: a leader will add it.
     pub bootstrap: Option<Configuration>,
-    /// A sole voter goes on though its log ends before what was committed: nobody else has what is lost, and an operator has accepted that.
+    /// A sole voter starts although its log lacks committed entries. No other copy exists, and an operator has accepted the loss.
     pub accept_damage: bool,
     /// Makes this node the group's only member, after the permanent loss of a majority. Its whole log becomes committed, except that
     /// membership changes in it are ignored. The caller must prevent all further contact with the former members.
@@ -141,7 +141,7 @@ impl Group {
             operations.push(Operation::HardState(hard.encode()));
             writes.add(log, Write { operations, ..Write::default() }, now);
         }
-        // A member with a past may have promised its patience to a leader just before it ended.
+        // A restarted member may have extended a leader's lease just before it stopped.
         let no_votes_until = if is_new { now } else { now + config.election_timeout() };
         let commit_written = hard.commit;
         let store = ReplicaLog::new(group, log.clone(), compacted, last, hard, config.cache_bytes);
@@ -184,6 +184,7 @@ impl Group {
             assigned_leader: None,
             inherited: (!is_new).then_some(Inherited { last, is_protected: false }),
             first_election: None,
+            assigned_replicas: None,
             superseded: super::superseded::Superseded::default(),
             term_starts: Vec::new(),
             catch_up: super::CatchUp::Unknown,

@@ -1,7 +1,7 @@
 //! The log of a group as raft sees it: what is on disk ([`storage::Log`]) and what is on its way there ([`EntryCache`]) as
 //! one, plus hard state and configuration.
 //!
-//! Raft asks for entries in two ways. For a follower it can wait: entries that are not in memory are fetched by whoever
+//! Raft asks for entries in two ways. For a follower it can wait: entries that are not in memory are fetched by the task that
 //! drives the group ([`Fetch`]), and raft asks again. For itself (to hand out committed entries after a start, to look for
 //! changes of members) it cannot, and they are read at once.
 
@@ -20,7 +20,7 @@ use super::{
 };
 use crate::member::MAX_MEMBERS;
 
-/// Read at once where nobody limits it.
+/// The size of a read for which Raft sets no limit.
 const READ_BYTES: u64 = 1 << 20;
 /// Followers for whom the same entries can be fetched; more wait for the next heartbeat.
 const MAX_WAITING: usize = 16;
@@ -104,7 +104,7 @@ impl ReplicaLog {
         self.last = index;
     }
 
-    /// The log begins anew after a snapshot.
+    /// Restarts the log at a snapshot.
     pub(crate) fn restart(&mut self, index: u64, term: u64) {
         self.compacted = (index, term);
         self.last = index;
@@ -116,7 +116,7 @@ impl ReplicaLog {
         self.compacted = (index, term);
     }
 
-    /// Reads that somebody has to do.
+    /// The reads that the driver must perform.
     pub(crate) fn take_wanted(&mut self) -> Vec<Fetch> {
         std::mem::take(&mut self.reads.get_mut().wanted)
     }

@@ -14,7 +14,7 @@ use crate::{
 };
 
 impl Group {
-    /// The user has frozen a view of its state at an index up to which it has applied. `None` if nobody could use it.
+    /// The application has a snapshot at an applied index. Returns `None` if no follower could use it.
     pub(crate) fn offer(&mut self, index: Index) -> Option<SnapshotId> {
         let index = index.0;
         if index == 0 || index < self.compacted() || index > self.emitted {
@@ -41,7 +41,7 @@ impl Group {
         }
     }
 
-    /// A snapshot of the leader that has come in whole and is durable. Whether the group begins anew with it; then
+    /// Takes a leader's snapshot that is complete and durable. Returns whether it replaces the log; then
     /// [`crate::Event::SnapshotInstalled`] follows. If not, the group has moved on.
     pub(crate) fn install(&mut self, snapshot: SnapshotId, term: u64, offered: Snapshot) -> bool {
         if self.failed || term != self.term() || self.leader() != Some(snapshot.maker) {

@@ -80,6 +80,7 @@ impl Group {
             reopened.inherited = self.inherited;
             reopened.stall = self.stall;
             reopened.fenced_by = self.fenced_by;
+            reopened.assigned_replicas = self.assigned_replicas.take();
             reopened.first_election = self.first_election.take();
             reopened.superseded = std::mem::take(&mut self.superseded);
             reopened.term_starts = std::mem::take(&mut self.term_starts);

@@ -250,6 +250,11 @@ impl Node {
         self.transfers.wanted.remove(&group);
     }
 
+    /// Whether nothing has arrived on the link to a peer for an election timeout.
+    pub fn is_silent(&self, peer: MemberId) -> bool {
+        self.peers.is_silent(peer)
+    }
+
     /// This node.
     pub fn me(&self) -> MemberId {
         self.me
@@ -329,6 +334,12 @@ impl Node {
     /// that finds a leader, ends its wait by itself. The caller decides how long the others wait.
     pub fn await_voters(&mut self, risk: Option<StartRisk>) {
         self.each_group(|group, _| group.await_voters(risk));
+    }
+
+    /// Sets the nodes that store a group or are receiving it. `None` stands for all nodes, and an empty list for an unknown placement.
+    /// After a restart, a member that is not among them votes only for candidates that are.
+    pub fn set_assigned_replicas(&mut self, group: GroupId, replicas: Option<Vec<MemberId>>) {
+        self.with_group(group, |group, _| group.set_assigned_replicas(replicas));
     }
 
     /// Lets the restricted groups elect a leader without the absent voters. They support only the most current log among the connected ones.

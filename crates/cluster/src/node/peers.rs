@@ -87,6 +87,10 @@ impl Peers {
         }
     }
 
+    pub(super) fn is_silent(&self, peer: MemberId) -> bool {
+        self.0.get(&peer).is_some_and(|peer| peer.up && peer.is_silent)
+    }
+
     /// Whether messages pass in both directions.
     pub(super) fn is_reachable(&self, peer: MemberId) -> bool {
         self.0

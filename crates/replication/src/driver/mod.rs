@@ -127,6 +127,9 @@ impl Driver {
     fn status(&self) -> NodeMessage {
         // The memory and the disk of a standby must not block the cluster's publishers.
         let is_standby = self.peers.is_standby(self.peers.me());
+        // A silent link does not show that its peer is running.
+        let mut links = self.peers.connected();
+        self.groups.inspect(|node| links.retain(|peer| !node.is_silent(*peer)));
         NodeMessage::NodeStatus {
             run: self.peers.incarnation(),
             alarms: if is_standby { 0 } else { self.own_alarms() },
@@ -137,7 +140,7 @@ impl Driver {
             free_bytes: Some(if is_standby { u64::MAX } else { self.free_bytes.load(Ordering::Relaxed) }),
             is_standby: self.membership.wants_standby(),
             // A node that reaches only a standby cannot serve its clients, so that link must not postpone its failure detection.
-            links: if is_standby { Vec::new() } else { self.peers.connected() },
+            links: if is_standby { Vec::new() } else { links },
             room_bytes: Some(self.peers.own_room_bytes()),
             may_be_outdated: !self.groups.metadata().holds_lease(),
         }

@@ -194,12 +194,15 @@ impl Membership {
         let assignments = rules.assign(rules.shard_count, &members, &lost);
         *map = Arc::new(ShardMap { assignments, members, rules });
         // A node cannot start without the metadata, and a removed member may have the only copy of a shard.
-        let needed = self.removed_members().into_iter().filter(|&member| self.may_be_in_shard(&map, member));
-        let metadata_replicas: Vec<MemberId> = map.members.iter().copied().chain(needed).collect();
+        let mut needed = self.removed_members();
+        needed.retain(|&member| self.may_be_in_shard(&map, member));
+        let metadata_replicas = [&map.members[..], &needed].concat();
         self.groups.with_node(|node, _| {
             node.set_standbys(map.rules.standbys.clone());
             node.set_lost(lost);
             for (group, Assignment { voters, leader }) in self.groups.ids().zip(&map.assignments) {
+                let record = map.rules.partial_record(group, &map.members);
+                node.set_assigned_replicas(group, record.map(|it| [&it.replicas[..], &it.next, &needed].concat()));
                 let replicas = if group == METADATA { Some(metadata_replicas.clone()) } else { map.replicas(group) };
                 if let Some(replicas) = replicas {
                     node.set_members(group, voters.clone(), replicas);
