@@ -162,7 +162,7 @@ impl Admin {
             if Instant::now() >= deadline {
                 tracing::warn!(
                     node = name,
-                    "removed node is still a voter of some shards; run check_if_node_is_quorum_critical before you stop another node"
+                    "removed node is still a replica of some shards; run check_if_node_is_quorum_critical before you stop another node"
                 );
                 break;
             }

@@ -114,15 +114,28 @@ impl Broker {
             mark(false)?;
             return Err(error);
         }
-        let released = async {
-            while self.node.membership().dismissal().is_none() && !self.has_released_all_others() {
-                tokio::time::sleep(POLL_INTERVAL).await;
+        let deadline = tokio::time::Instant::now() + LEAVE_TIMEOUT;
+        while self.node.membership().dismissal().is_none() && !self.has_released_all_others() {
+            if tokio::time::Instant::now() >= deadline && !self.shares_majority_with_removed_node() {
+                let needed = "this node's removal has begun and cannot be undone, but its data is still being replicated to the other \
+                              nodes. Repeat reset until it succeeds";
+                return Err(AdminError::Unavailable(needed.to_owned()));
             }
-        };
-        let left = tokio::time::timeout(LEAVE_TIMEOUT, released).await;
-        let needed = "this node's removal has begun and cannot be undone, but its data is still being replicated to the other nodes. \
-                      Repeat reset until it succeeds";
-        left.map_err(|_| AdminError::Unavailable(needed.to_owned()))
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Whether a group depends on this node and on another running one that is leaving. It would lose its majority if both gave up.
+    fn shares_majority_with_removed_node(&self) -> bool {
+        let (peers, membership) = (self.node.peers(), self.node.membership());
+        let (members, connected) = (peers.members(), peers.connected());
+        self.node.groups().ids().filter(|group| membership.has_quorum(*group)).any(|group| {
+            let configuration = membership.configuration(group);
+            configuration.contains(peers.me())
+                && connected.iter().any(|other| !members.contains(other) && configuration.contains(*other))
+                && !configuration.quorum(|voter| members.contains(&voter))
+        })
     }
 
     fn is_last_member(&self) -> bool {

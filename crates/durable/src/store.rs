@@ -349,6 +349,8 @@ const FILES: [&str; 14] = [
 const AWAITING_NODES: &str = "awaiting-nodes";
 /// Exists if the node began on an empty directory. Its contents are ignored.
 const FOUNDED_ON_EMPTY_DISK: &str = "founded-on-empty-disk";
+/// Exists from a node's departure from its cluster until it serves clients again. Emptying the directory keeps it.
+const LEFT_CLUSTER: &str = "left-cluster";
 /// The backup of a provisional cluster. In a retired directory, it waits to be merged into the node's present cluster.
 pub const HANDOVER: &str = "handover.wmqbackup";
 /// The same after a merge that left some of its contents out.
@@ -444,6 +446,20 @@ pub fn is_founded_on_empty_disk(dir: &Path) -> bool {
 /// A file system error.
 pub fn mark_founded_on_empty_disk(dir: &Path, is_so: bool) -> std::io::Result<()> {
     mark(dir, FOUNDED_ON_EMPTY_DISK, is_so)
+}
+
+/// Whether the directory is empty because an operator has removed the node from its cluster.
+#[must_use]
+pub fn has_left_cluster(dir: &Path) -> bool {
+    dir.join(LEFT_CLUSTER).exists()
+}
+
+/// Sets [`has_left_cluster`].
+///
+/// # Errors
+/// A file system error.
+pub fn mark_left_cluster(dir: &Path, has_left: bool) -> std::io::Result<()> {
+    mark(dir, LEFT_CLUSTER, has_left)
 }
 
 /// Sets [`is_awaiting_nodes`].

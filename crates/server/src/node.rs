@@ -263,7 +263,7 @@ pub(crate) async fn run(
 ///
 /// # Errors
 /// It cannot start, or there is no majority of the nodes.
-pub(crate) async fn leave_cluster(config: &Config) -> anyhow::Result<Removal> {
+pub(crate) async fn leave_cluster(config: &Config, mut shutdown: Shutdown) -> anyhow::Result<Removal> {
     let broker = Broker::start(settings(config)?)?;
     let no_majority = || {
         format!(
@@ -278,7 +278,10 @@ pub(crate) async fn leave_cluster(config: &Config) -> anyhow::Result<Removal> {
             // Others have forgotten it already.
             _ = broker.node().dismissed() => return Ok(()),
         }
-        anyhow::Ok(broker.leave_cluster().await?)
+        tokio::select! {
+            left = broker.leave_cluster() => anyhow::Ok(left?),
+            () = shutdown.requested() => anyhow::bail!("the node is shutting down"),
+        }
     };
     let left = left.await;
     broker.node().close().await;

@@ -197,9 +197,11 @@ impl Supervisor {
         }
     }
 
-    /// Cancels an interrupted reset, because the node serves clients again.
+    /// Forgets a completed reset and cancels an interrupted one, because the node serves clients again.
     fn cancel_reset(&self) {
         let dir = &self.config.data_dir;
+        // The marker exists only at the first start after a reset.
+        let _ = broker::mark_left_cluster(dir, false);
         if broker::is_leaving(dir) {
             match broker::mark_leaving(dir, false) {
                 Ok(()) => tracing::warn!("cancelled an interrupted reset, because the node serves clients again"),
@@ -319,7 +321,12 @@ impl Supervisor {
                         node,
                         "another node is joining; restarting in cluster mode, which closes all client connections"
                     );
+                    // The probe of `warrenmq recover` also causes this restart, and the recovered node does not repeat its claim.
+                    let claim = self.phase().app().and_then(|app| app.broker.node().membership().unconfirmed_claim());
                     self.grow().await?;
+                    if let (Some(claim), Some(app)) = (claim, self.phase().app()) {
+                        app.broker.node().membership().check_claim(&claim);
+                    }
                 }
                 Err(error) => {
                     tracing::info!("no other node can join this one: {error}");
@@ -536,9 +543,13 @@ impl Supervisor {
     /// Removes the node from its cluster. The caller empties the data directory.
     async fn leave(&self) -> anyhow::Result<Removal> {
         self.close_cli_listener().await;
-        let config = self.effective_config();
-        let ended = spawn_with_runtime(move |runtime| runtime.block_on(node::leave_cluster(&config)));
-        ended.await.context("the broker panicked")?
+        let (config, shutdown) = (self.effective_config(), self.shutdown.clone());
+        let ended = spawn_with_runtime(move |runtime| runtime.block_on(node::leave_cluster(&config, shutdown)));
+        let removal = ended.await.context("the broker panicked")??;
+        if let Err(error) = broker::mark_left_cluster(&self.config.data_dir, true) {
+            tracing::warn!(%error, "cannot record that this node has left its cluster");
+        }
+        Ok(removal)
     }
 
     /// Moves the node's data to a subdirectory, and returns a notice that names it.

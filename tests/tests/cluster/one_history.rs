@@ -115,31 +115,105 @@ fn a_provisional_cluster_hands_over_its_data_and_rejoins() {
 fn a_removed_node_does_not_give_way_to_a_member_that_missed_the_removal() {
     for has_secret_file in [true, false] {
         let (_directory, [mut a, mut b, mut c]) = joined_nodes(has_secret_file);
-        b.kill();
-        let mut setup = Setup { data_dir: Some(a.data_dir().with_file_name("d")), ..a.setup().clone() };
-        (setup.arguments[1], setup.arguments[3]) = ("d@localhost".into(), free_address().to_string().into());
-        let mut d = Node::start_as(setup);
-        d.ctl_ok(&["join_cluster", a.setup().arguments[3].to_str().expect("it is an address")]);
-        eventually("the new node has all data", || {
-            a.ctl_ok(&["cluster_status"])
-                .lines()
-                .any(|line| line.contains("d@localhost") && line.contains("has all data"))
+        let [mut d, mut e] = ["d@localhost", "e@localhost"].map(|name| {
+            let mut setup = Setup { data_dir: Some(a.data_dir().with_file_name(name)), ..a.setup().clone() };
+            (setup.arguments[1], setup.arguments[3]) = (name.into(), free_address().to_string().into());
+            let node = Node::start_as(setup);
+            node.ctl_ok(&["join_cluster", a.setup().arguments[3].to_str().expect("it is an address")]);
+            node
         });
+        await_complete(&b, 5);
+        b.kill();
         ["stop_app", "reset"].into_iter().for_each(|command| _ = c.ctl_ok(&[command]));
-        [&mut a, &mut c, &mut d].into_iter().for_each(Node::kill);
+        [&mut a, &mut c, &mut d, &mut e].into_iter().for_each(Node::kill);
+        fs::remove_dir_all(c.data_dir()).expect("the data directory exists");
         let c = Node::start_as(c.setup().clone());
         fill(&c, 3);
-        let mut client = Wire::open(&c);
 
         let outdated = Starting::begin(b.setup().clone());
         let is_reported = || String::from_utf8_lossy(&c.ctl(&["problems"]).stdout).contains("lists it as a member");
         eventually("the claim arrives", || c.log().contains("rejoining it") || is_reported());
         assert!(!c.log().contains("rejoining it"), "{}", c.log());
-        let _cluster = [Starting::begin(a.setup().clone()), Starting::begin(d.setup().clone()), outdated]
-            .map(|node| node.end().unwrap_or_else(|refusal| panic!("{}", refusal.reason())));
+        let _cluster = [
+            Starting::begin(a.setup().clone()),
+            Starting::begin(d.setup().clone()),
+            Starting::begin(e.setup().clone()),
+            outdated,
+        ]
+        .map(|node| node.end().unwrap_or_else(|refusal| panic!("{}", refusal.reason())));
         eventually("the claim is withdrawn", || !is_reported());
-        client.has_ready("q", 3);
+        assert!(!c.log().contains("rejoining it"), "{}", c.log());
+        Wire::open(&c).has_ready("q", 3);
     }
+}
+
+#[test]
+fn a_node_that_has_left_does_not_give_way_to_an_older_copy_of_its_cluster() {
+    let (_directory, mut nodes) = joined_nodes(true);
+    let start = |setups: &[Setup]| -> Vec<Node> {
+        let starting: Vec<_> = setups.iter().cloned().map(Starting::begin).collect();
+        starting.into_iter().map(|node| node.end().unwrap_or_else(|refusal| panic!("{}", refusal.reason()))).collect()
+    };
+    nodes.iter_mut().for_each(Node::kill);
+    let copies = [&nodes[0], &nodes[1]].map(|node| {
+        let copy = node.data_dir().with_extension("copy");
+        assert!(Command::new("cp").arg("-a").arg(node.data_dir()).arg(&copy).status().expect("cp runs").success());
+        Setup { data_dir: Some(copy), ..node.setup().clone() }
+    });
+    let mut nodes = start(&nodes.map(|node| node.setup().clone()));
+    await_complete(&nodes[0], 3);
+    ["stop_app", "reset"].into_iter().for_each(|command| _ = nodes[2].ctl_ok(&[command]));
+    nodes.iter_mut().for_each(Node::kill);
+    let left = Node::start_as(nodes[2].setup().clone());
+    fill(&left, 3);
+
+    let restored = start(&copies);
+    let refusals = || left.log().matches("belongs to another cluster").count();
+    let before = refusals();
+    eventually("both nodes connect again", || left.log().contains("rejoining it") || refusals() > before + 3);
+    assert!(!left.log().contains("rejoining it"), "{}", left.log());
+    assert_eq!(restored[0].ctl_ok(&["list_queues", "-s"]), "");
+}
+
+#[test]
+fn a_node_without_a_list_hands_over_when_the_survivor_that_claimed_it_is_recovered() {
+    for has_secret_file in [true, false] {
+        let (_directory, [mut a, mut b, mut c]) = joined_nodes(has_secret_file);
+        [&mut a, &mut b, &mut c].into_iter().for_each(Node::kill);
+        fs::remove_dir_all(c.data_dir()).expect("the data directory exists");
+        let c = Node::start_as(c.setup().clone());
+        fill(&c, 3);
+        let survivor = Starting::begin(b.setup().clone());
+        eventually("the claim arrives", || c.log().contains("may have this node as a member"));
+        b.ctl_ok(&["stop"]);
+        assert!(survivor.end().is_err(), "it has no majority");
+        let mut recover = Command::new(warrenmq_tests::node::binary());
+        recover.args(["recover", "--yes", "--data-dir"]).arg(b.data_dir()).args(&b.setup().arguments[4..]);
+        let output = recover.envs(b.setup().environment.clone()).output().expect("the binary runs");
+        assert!(output.status.success(), "{output:?}");
+        let b = Node::start_as(b.setup().clone());
+        eventually("the handover is complete", || c.log().contains("handed over the definitions and messages"));
+        Wire::open(&b).has_ready("q", 3);
+    }
+}
+
+#[test]
+fn a_new_queue_keeps_the_dead_letter_route_of_its_policy_in_a_handover() {
+    let (_directory, [mut a, mut b, mut c]) = joined_nodes(true);
+    [&mut a, &mut b, &mut c].into_iter().for_each(Node::kill);
+    fs::remove_dir_all(c.data_dir()).expect("the data directory exists");
+    let c = Node::start_as(c.setup().clone());
+    fill(&c, 3);
+    Wire::open(&c).call(queue_declare("dead").with(|m| m.durable = true));
+    c.ctl_ok(&["set_policy", "retry", "^q", r#"{"dead-letter-exchange":"","dead-letter-routing-key":"dead"}"#]);
+    let returning = [&a, &b].map(|node| Starting::begin(node.setup().clone()));
+    let [a, _b] = returning.map(|node| node.end().unwrap_or_else(|refusal| panic!("{}", refusal.reason())));
+    eventually("the handover is complete", || c.log().contains("handed over the definitions and messages"));
+    a.ctl_ok(&["set_operator_policy", "expire", "^q", r#"{"max-length":0}"#]);
+    let mut client = Wire::open(&a);
+    client.has_ready("dead", 3);
+    client.call(queue_declare("q2").with(|m| m.durable = true));
+    assert!(a.ctl_ok(&["list_queues", "-s", "name", "policy"]).contains("q2\t\n"), "other queues get no policy");
 }
 
 #[test]

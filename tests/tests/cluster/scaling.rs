@@ -736,3 +736,80 @@ fn a_standby_joins_only_when_all_nodes_are_upgraded() {
     let join = || cluster.node(standby).ctl(&["join_cluster", cluster.address(0)]).status.success();
     eventually("the standby joins", join);
 }
+
+/// The leader of a shard and another of its voters.
+fn majority_of(shard: &Value) -> [usize; 2] {
+    let leader = leader_of(shard).expect("it has a leader");
+    let other = names(&shard["voters"]).into_iter().map(number_of).find(|voter| *voter != leader);
+    [leader, other.expect("it has three voters")]
+}
+
+#[test]
+fn restored_copies_of_former_replicas_elect_no_leader() {
+    let mut cluster = start(5, &format!("{FACTOR_3}cluster.full_restart_timeout = 500\n"));
+    let former = majority_of(&await_placement(cluster.node(0), "abcde", 3)[0]);
+    let others: Vec<usize> = (0..5).filter(|number| !former.contains(number)).collect();
+    let (observer, name) = (others[0], |number: usize| &"abcde"[number..=number]);
+    publish_to_all(cluster.node(observer), QUEUES, "first");
+    let directories = former.map(|number| {
+        let dir = cluster.node(number).data_dir().to_owned();
+        cluster.stop(number);
+        assert!(
+            Command::new("cp").arg("-a").arg(&dir).arg(dir.with_extension("old")).status().expect("cp runs").success()
+        );
+        cluster.start_one(number);
+        dir
+    });
+    for number in former {
+        eventually("the node is shrunk", || cluster.node(observer).ctl(&["shrink", name(number)]).status.success());
+    }
+    await_placement(cluster.node(observer), &others.iter().map(|it| name(*it)).collect::<String>(), 3);
+    publish_to_all(cluster.node(observer), QUEUES, "second");
+    (0..5).for_each(|number| cluster.kill(number));
+    for (number, dir) in former.into_iter().zip(directories) {
+        std::fs::remove_dir_all(&dir).expect("it exists");
+        std::fs::rename(dir.with_extension("old"), dir).expect("the copy exists");
+        cluster.begin_to_start(number);
+    }
+    // Nothing may happen during several election timeouts.
+    std::thread::sleep(std::time::Duration::from_secs(6));
+    cluster.start_missing();
+    assert_all_have(cluster.node(observer), QUEUES, &["first", "second"]);
+}
+
+#[test]
+fn a_leader_without_the_metadata_majority_keeps_the_consumers_of_other_nodes() {
+    let cluster = start(5, FACTOR_3);
+    let minority = majority_of(&await_placement(cluster.node(0), "abcde", 3)[0]);
+    let majority: Vec<&Node> = (0..5).filter(|it| !minority.contains(it)).map(|it| cluster.node(it)).collect();
+    let mut consumer = Wire::open(majority[0]);
+    for queue in (0..QUEUES).map(|number| format!("q{number}")) {
+        consumer.call(queue_declare(&queue).with(|m| (m.durable, m.auto_delete) = (true, true)));
+        consumer.call(consume(&queue, &queue));
+    }
+    // Nothing may happen when the timeout of ten seconds for silent nodes has passed.
+    let wait = || std::thread::sleep(std::time::Duration::from_secs(13));
+    majority[0].freeze_while(|| majority[1].freeze_while(|| majority[2].freeze_while(wait)));
+    await_leaders(majority[0], QUEUES);
+    for queue in (0..QUEUES).map(|number| format!("q{number}")) {
+        consumer.publish("", &queue, "kept");
+        consumer.delivery();
+    }
+}
+
+#[test]
+fn concurrent_resets_keep_the_majority_of_a_shard_that_moves_slowly() {
+    let cluster = start(5, &format!("{FACTOR_3}catch_up.max_rate = 100KiB\n"));
+    let leaving = majority_of(&await_placement(cluster.node(0), "abcde", 3)[0]);
+    let remaining = cluster.node((0..5).find(|it| !leaving.contains(it)).expect("three nodes remain"));
+    let body = "x".repeat(50_000);
+    (0..30).for_each(|_| publish_to_all(remaining, QUEUES, &body));
+    std::thread::scope(|scope| {
+        for node in leaving.map(|number| cluster.node(number)) {
+            node.ctl_ok(&["stop_app"]);
+            // The command can time out, or ask for a repetition.
+            scope.spawn(move || node.ctl(&["reset", "--timeout", "26"]));
+        }
+    });
+    publish_to_all(remaining, QUEUES, "after");
+}

@@ -29,14 +29,14 @@ impl Admin {
                 "Do not reset a node. If the secrets are the same, follow \"Two clusters\" in the disaster recovery guide",
             ));
         }
-        if let Some(other) = self.node.membership().unconfirmed_claim() {
+        if let Some(other) = self.node.membership().unconfirmed_claim().map(|claim| claim.node) {
             problems.push(problem(
                 "split_cluster",
                 Severity::Critical,
                 format!("Node {own} runs alone, but {other} lists it as a member of another cluster"),
                 "That cluster has no majority that can confirm the membership. This node has lost its disk, or that node has missed its removal"
                     .to_owned(),
-                "Start the other members of that cluster. If their data is lost, follow \"Two clusters\" in the disaster recovery guide",
+                "Start the other members of that cluster. If their data is lost, run `warrenmq recover` on the survivor",
             ));
         }
         let members = self.node.membership().nodes();

@@ -21,7 +21,6 @@ use metadata::NodeRecord;
 use parking_lot::{Mutex, RwLock};
 use storage::{GroupId, Snapshots, StorageError};
 use tokio::sync::{Notify, watch};
-use tokio::time::Instant;
 
 pub use self::placement::ClusterNode;
 use self::restart_guard::RestartGuard;
@@ -75,8 +74,8 @@ pub struct Membership {
     dismissal: watch::Sender<Option<Dismissal>>,
     /// Another cluster that lists this node as a member. It is looked for only while there is a subscriber.
     former_cluster: watch::Sender<Option<FormerCluster>>,
-    /// The sender and the arrival time of the last claim that [`Self::check_claim`] has rejected.
-    unconfirmed_claim: Mutex<Option<(String, Instant)>>,
+    /// The last claim that [`Self::check_claim`] has rejected.
+    unconfirmed_claim: Mutex<Option<FormerCluster>>,
     /// The subscriber of `former_cluster` has never served a client.
     is_unused: AtomicBool,
     /// That subscriber has received a cluster, and stops the broker.
@@ -292,6 +291,7 @@ impl Membership {
                 is_recovered: true,
                 leaves_peers: false,
                 id: recovered,
+                member: from,
                 contacts: self.formation.contacts(),
                 has_met_peers: true,
                 may_be_outdated: false,
