@@ -559,3 +559,19 @@ fn a_node_that_has_applied_a_config_argument_still_requires_its_file() {
     c.has_ready("q", 1);
     assert_eq!(c.take_text("q").as_deref(), Some("confirmed"));
 }
+
+#[test]
+fn a_node_that_has_left_its_cluster_does_not_start_as_a_provisional_one() {
+    for has_left in [true, false] {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let data = directory.path().join("data");
+        unpack("left-cluster", "alone", &data);
+        if !has_left {
+            fs::remove_file(data.join("left-cluster")).expect("the marker exists");
+        }
+        let mut setup = Setup::on(&data);
+        setup.environment.push(("RABBITMQ_ERLANG_COOKIE".into(), "KQWMZNXBCVLAHSGDFJTY".into()));
+        let _node = Node::start_as(setup);
+        assert_eq!(data.join("founded-on-empty-disk").exists(), !has_left);
+    }
+}
