@@ -1,6 +1,5 @@
 //! Describes the cluster to which this node may have to hand over its data.
 
-use cluster::MemberId;
 use cluster::formation::Id;
 
 /// A cluster that lists this node as a member or as a configured peer, although this node's data directory does not belong to it.
@@ -15,8 +14,6 @@ pub struct FormerCluster {
     /// This node has had peers in the cluster that it leaves, so it can have their messages.
     pub leaves_peers: bool,
     pub(crate) id: Id,
-    /// The ID of the member that connected.
-    pub(crate) member: MemberId,
     /// The names and addresses of its nodes.
     pub(crate) contacts: Vec<(Box<str>, Box<str>)>,
     pub(crate) has_met_peers: bool,

@@ -217,6 +217,38 @@ fn a_new_queue_keeps_the_dead_letter_route_of_its_policy_in_a_handover() {
 }
 
 #[test]
+fn an_mqtt_session_is_handed_over_only_with_its_subscriptions() {
+    for (key, is_kept) in [("dead-letter-exchange", true), ("alternate-exchange", false)] {
+        let (_directory, [mut a, mut b, mut c]) = joined_nodes(true);
+        a.ctl_ok(&["set_policy", "other", "^unrelated$", &format!(r#"{{"{key}":"x"}}"#)]);
+        [&mut a, &mut b, &mut c].into_iter().for_each(Node::kill);
+        fs::remove_dir_all(c.data_dir()).expect("the data directory exists");
+        let c = Node::start_as(c.setup().clone());
+        drop(Connect::persistent("device").to(&c).subscribed("status", 1));
+        let returning = [&a, &b].map(|node| Starting::begin(node.setup().clone()));
+        let [a, _b] = returning.map(|node| node.end().unwrap_or_else(|refusal| panic!("{}", refusal.reason())));
+        eventually("the handover is complete", || c.log().contains("handed over the definitions and messages"));
+        assert_eq!(a.ctl_ok(&["list_bindings"]).contains("status"), is_kept);
+        assert_eq!(a.ctl_ok(&["export_definitions", "-"]).contains("device"), is_kept);
+        assert_eq!(c.log().contains("with exceptions"), !is_kept);
+    }
+}
+
+#[test]
+fn a_handover_keeps_its_backup_if_a_policy_of_the_same_name_lacks_the_dead_letter_route() {
+    let (_directory, [mut a, mut b, mut c]) = joined_nodes(true);
+    a.ctl_ok(&["set_policy", "all", ".*", r#"{"max-length":1000}"#]);
+    [&mut a, &mut b, &mut c].into_iter().for_each(Node::kill);
+    fs::remove_dir_all(c.data_dir()).expect("the data directory exists");
+    let c = Node::start_as(c.setup().clone());
+    c.ctl_ok(&["set_policy", "all", ".*", r#"{"max-length":1000,"dead-letter-exchange":"amq.direct"}"#]);
+    fill(&c, 3);
+    let _returned = [&a, &b].map(|node| Starting::begin(node.setup().clone())).map(Starting::end);
+    eventually("the handover is complete", || c.log().contains("handed over the definitions and messages"));
+    assert!(c.data_dir().join("before-reset-1/not-handed-over.wmqbackup").exists(), "{}", c.log());
+}
+
+#[test]
 fn messages_keep_their_age_in_a_handover_from_a_slow_clock() {
     let Some(clock) = FakeClock::new() else { return };
     let (_directory, [mut a, mut b, mut c]) = joined_nodes(true);

@@ -103,6 +103,12 @@ impl Decisions<'_> {
         for entry in scope.filled.iter().filter(|entry| self.accepted.contains(&entry.id)) {
             let name = entry.name.as_str();
             if original.get(name).zip(settings.get(name)).is_some_and(|(old, new)| removes_more(old, new)) {
+                if self.plan.if_exists == IfExists::Merge {
+                    // A handover deletes its backup unless a problem is reported.
+                    self.report
+                        .problems
+                        .push(format!("the messages of {entry}, if the cluster's stricter settings drop them"));
+                }
                 self.report.notes.push(format!(
                     "warning: {entry} can drop restored messages, because it has a lower TTL or limit, or another dead letter \
                      route, than in the backup; check its policies and arguments"

@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use backup::QueueKind;
-use backup::definitions::{MQTT_SESSIONS, items};
-use backup::protocol::{Report, RestorePlan};
-use metadata::mqtt::{session_queues, shared_queue};
+use backup::definitions::{MQTT_SESSIONS, items, reconcile};
+use backup::protocol::{IfExists, Report, RestorePlan};
+use metadata::mqtt::{client_of_queue, session_queues, shared_queue};
 use serde_json::Value;
 
 use super::connected_clients::column;
+use super::merged_policies::restrict_to_merge;
 use crate::Admin;
 
 /// A virtual host and a queue name.
@@ -16,6 +17,7 @@ type QueueName = [String; 2];
 
 const CONNECTED: &str = "whose MQTT client is connected and may lack access to its topics";
 const OFFLINE: &str = "whose MQTT client has other subscriptions now and may lack access to its topics";
+const WITHOUT_BINDINGS: &str = "whose MQTT subscriptions are left out, so that its client must begin a new session";
 const WITHOUT_MEMBERS: &str = "whose MQTT clients no longer have that shared subscription";
 
 /// The MQTT sessions at the start of a restore, and their effect on its plan.
@@ -66,6 +68,19 @@ fn retain(definitions: &mut Value, section: &str, keep: impl FnMut(&Value) -> bo
     }
 }
 
+/// The queues that lose a binding in a merge.
+fn partly_bound_queues(plan: &RestorePlan, existing: &Value) -> BTreeSet<QueueName> {
+    if plan.if_exists != IfExists::Merge {
+        return BTreeSet::new();
+    }
+    let mut document = plan.manifest.definitions.clone();
+    reconcile(&mut document, existing, false);
+    let bindings = items(&document, "bindings").to_vec();
+    restrict_to_merge(&mut document, &plan.policies, existing);
+    let kept: BTreeSet<_> = items(&document, "bindings").iter().map(Value::to_string).collect();
+    bindings.iter().filter(|binding| !kept.contains(&binding.to_string())).filter_map(bound_queue).collect()
+}
+
 impl Admin {
     fn survey_mqtt_sessions(&self, plan: &RestorePlan, queues: &BTreeSet<QueueName>) -> MqttPlan {
         let mut mqtt = MqttPlan::default();
@@ -97,12 +112,18 @@ impl Admin {
     pub(super) fn plan_mqtt_sessions(&self, plan: &mut RestorePlan, existing: &Value) -> MqttPlan {
         let queues: BTreeSet<_> = items(existing, "queues").iter().map(|it| fields(it, ["vhost", "name"])).collect();
         let mut mqtt = self.survey_mqtt_sessions(plan, &queues);
+        for [vhost, queue] in partly_bound_queues(plan, existing) {
+            // The client would resume the new session, and would not subscribe again.
+            let own = client_of_queue(&queue).map(|client_id| queues_of(&vhost, client_id));
+            let new = own.filter(|own| !own.iter().any(|it| queues.contains(it) || mqtt.session_queues.contains(it)));
+            mqtt.protected.extend(new.into_iter().flatten().map(|queue| (queue, WITHOUT_BINDINGS)));
+        }
         let (definitions, entries) = (&mut plan.manifest.definitions, &plan.manifest.queues);
         let shared = shared_queues(definitions);
         retain(definitions, MQTT_SESSIONS, |session| {
             let [vhost, client_id] = fields(session, ["vhost", "client_id"]);
             let own = queues_of(&vhost, &client_id);
-            let is_new = !mqtt.session_queues.contains(&own[0]);
+            let is_new = !mqtt.session_queues.contains(&own[0]) && !mqtt.protected.contains_key(&own[0]);
             mqtt.changed.extend(own.into_iter().filter(|_| is_new));
             is_new
         });

@@ -7,7 +7,7 @@ use anyhow::{Context as _, ensure};
 use backup::block::BLOCK_BYTES;
 use backup::definitions::{
     describe_cluster_rename, describe_extra_access, describe_extra_users, describe_queue_change, items,
-    keep_cluster_name, keep_default_queue_types, reconcile, withhold_link_changes, withhold_privileged,
+    keep_cluster_name, keep_default_queue_types, reconcile, withhold_link_changes,
 };
 use backup::protocol::{IfExists, Report, RestorePlan};
 use backup::{QueueEntry, QueueKind};
@@ -17,8 +17,8 @@ use serde_json::Value;
 use shovel::STOPPED;
 use topology::QueueRecord;
 
-use super::dead_letter_policies::add_dead_letter_policies;
 use super::live_queues::LiveQueues;
+use super::merged_policies::restrict_to_merge;
 use super::mqtt_sessions::MqttPlan;
 use super::pending_definitions::default_binding;
 use super::record::{Claim, Incomplete, Progress};
@@ -348,13 +348,24 @@ impl Admin {
         if is_new_installation {
             report.notes.extend(describe_extra_users(document, &existing));
         }
-        report.notes.extend(reconcile(document, &existing, may_overwrite));
+        let differences = reconcile(document, &existing, may_overwrite);
+        let has_differences = !differences.is_empty();
+        report.notes.extend(differences);
         replaced.add_broker_bindings(document, &existing);
         let purged = replaced.purged.iter().filter(|(entry, _)| entry.kind == QueueKind::Queue);
         let emptied = purged.map(|(entry, _)| (entry.vhost.as_str(), entry.name.as_str())).chain(recreated).collect();
         if if_exists == IfExists::Merge {
-            report.problems.extend(withhold_privileged(document, &existing));
-            add_dead_letter_policies(document, &plan.policies, &existing);
+            let withheld = restrict_to_merge(document, &plan.policies, &existing);
+            if has_differences || !withheld.is_empty() {
+                let is_routed_later = |it: &&QueueEntry| {
+                    !it.live.0.is_empty() && (it.dead_letters || matches!(it.kind, QueueKind::Delayed(_)))
+                };
+                let describe = |entry| {
+                    format!("the messages of {entry}, if their later route depends on a definition that was left out")
+                };
+                report.problems.extend(plan.manifest.queues.iter().filter(is_routed_later).map(describe));
+            }
+            report.problems.extend(withheld);
         }
         if is_of_other_cluster {
             let backup::Manifest { definitions, cluster_name: original, .. } = &plan.manifest;
@@ -372,7 +383,7 @@ impl Admin {
         if if_exists != IfExists::Merge && (!is_new_installation || plan.is_dry_run) {
             let mut missing = document.clone();
             reconcile(&mut missing, &existing, false);
-            let added = withhold_privileged(&mut missing, &existing).into_iter();
+            let added = restrict_to_merge(&mut missing, &plan.policies, &existing).into_iter();
             report.notes.extend(added.map(|item| format!("adding {item}, which can affect existing queues or access")));
         }
         Ok(bindings)

@@ -261,12 +261,6 @@ async fn probe(
     Ok(introduction.map(|it| (RunningNode { id, name, has_data: it.has_data, unlisted: Vec::new() }, it.contacts)))
 }
 
-/// The introduction of the node at `address`. `None`: it does not respond, or has no cluster.
-pub(super) async fn introduction_at(own: &ClusterSettings, address: &str) -> Option<Introduction> {
-    let (credentials, local) = (Credentials::load(own).ok()?, temporary_identity(own).ok()?);
-    timeout(HANDSHAKE_TIMEOUT, request_introduction(local, &credentials, address, &mut false)).await.ok()?.ok()?
-}
-
 /// Requests a node's cluster ID and known addresses. `was_closed` is set if the node authenticates but does not respond.
 async fn request_introduction(
     local: Local,
@@ -287,7 +281,6 @@ async fn request_introduction(
 /// The first messages that a cluster member sends on a connection.
 pub(crate) struct Introduction {
     pub(crate) cluster: Id,
-    pub(crate) member: MemberId,
     pub(crate) contacts: Contacts,
     /// It has been connected to another member, or its release does not report that.
     pub(crate) has_met_peers: bool,
@@ -350,7 +343,6 @@ pub(crate) async fn read_introduction(
             return Ok(match standing {
                 Standing::Member(cluster) => Some(Introduction {
                     cluster: *cluster,
-                    member: MemberId::of(node),
                     contacts: std::mem::take(nodes),
                     has_met_peers,
                     has_data,

@@ -80,23 +80,23 @@ impl Supervisor {
     /// # Errors
     /// The data directory cannot be written.
     pub(super) async fn look_for_former_cluster(&self) -> anyhow::Result<()> {
-        let (data_dir, config) = (&self.config.data_dir, &self.config);
+        let (data_dir, mut config) = (&self.config.data_dir, self.config.clone());
         let uses_own_secret = config.cluster.secret_file.is_none();
         if uses_own_secret && !config.cluster.is_own_secret_shared {
             return Ok(());
         }
-        let Some(own) = self.cluster_settings() else {
+        config.cluster.use_own_secret();
+        // The start reports invalid settings.
+        let Some(own) = node_settings::settings(&config).ok().and_then(|settings| settings.cluster) else {
             return Ok(());
         };
         if !broker::is_unused(data_dir) {
             return Ok(());
         }
-        // Only an outdated node can have this one as a member after it has left.
-        let is_separate = own.peers.len() <= 1 && broker::has_left_cluster(data_dir);
         // A node that knows its peers asks them.
         let former = if knows_peers(&own) { None } else { listen(&own).await };
-        let Some(former) = former.filter(|former| !(is_separate && former.is_member)) else {
-            if !is_separate && let Err(error) = broker::mark_founded_on_empty_disk(data_dir, true) {
+        let Some(former) = former else {
+            if let Err(error) = broker::mark_founded_on_empty_disk(data_dir, true) {
                 tracing::debug!(%error, "cannot mark the data directory as provisional");
             }
             return Ok(());
@@ -106,13 +106,6 @@ impl Supervisor {
             "the data directory is empty, and a cluster lists this node as a member: rejoining it"
         );
         self.rejoin(&former)
-    }
-
-    /// The settings with which this node can contact others, even as a single node. The start reports invalid settings.
-    fn cluster_settings(&self) -> Option<ClusterSettings> {
-        let mut config = self.config.clone();
-        config.cluster.use_own_secret();
-        node_settings::settings(&config).ok()?.cluster
     }
 
     /// Makes the node of an empty data directory join `former` at its next start.
@@ -146,14 +139,10 @@ impl Supervisor {
 
     /// Returns when another cluster lists the running node as a member.
     pub(super) async fn claimed(&self, broker: &Broker) -> Claim {
-        let Some(own) = self.was_founded_on_empty_disk().then(|| self.cluster_settings()).flatten() else {
+        if !self.was_founded_on_empty_disk() {
             return std::future::pending().await;
-        };
-        let membership = broker.node().membership();
-        tokio::select! {
-            former = membership.former_cluster() => Claim(former),
-            never = membership.follow_claims(&own) => match never {},
         }
+        Claim(broker.node().membership().former_cluster().await)
     }
 
     /// Prepares the data directory of a stopped provisional cluster for joining `former`.
