@@ -116,7 +116,7 @@ impl Broker {
         }
         let deadline = tokio::time::Instant::now() + LEAVE_TIMEOUT;
         while self.node.membership().dismissal().is_none() && !self.has_released_all_others() {
-            if tokio::time::Instant::now() >= deadline && !self.shares_majority_with_removed_node() {
+            if tokio::time::Instant::now() >= deadline && !self.keeps_majority_of_shard() {
                 let needed = "this node's removal has begun and cannot be undone, but its data is still being replicated to the other \
                               nodes. Repeat reset until it succeeds";
                 return Err(AdminError::Unavailable(needed.to_owned()));
@@ -126,16 +126,17 @@ impl Broker {
         Ok(())
     }
 
-    /// Whether a group depends on this node and on another running one that is leaving. It would lose its majority if both gave up.
-    fn shares_majority_with_removed_node(&self) -> bool {
+    /// Whether a group would lose its majority if the leaving nodes stopped. A single remaining node has none from `stop_app` on.
+    fn keeps_majority_of_shard(&self) -> bool {
         let (peers, membership) = (self.node.peers(), self.node.membership());
         let (members, connected) = (peers.members(), peers.connected());
-        self.node.groups().ids().filter(|group| membership.has_quorum(*group)).any(|group| {
-            let configuration = membership.configuration(group);
-            configuration.contains(peers.me())
-                && connected.iter().any(|other| !members.contains(other) && configuration.contains(*other))
-                && !configuration.quorum(|voter| members.contains(&voter))
-        })
+        let mut available = self.node.groups().ids().filter(|group| membership.has_quorum(*group));
+        members.len() > 1
+            && available.any(|group| {
+                let configuration = membership.configuration(group);
+                configuration.contains(peers.me())
+                    && !configuration.quorum(|voter| members.contains(&voter) && connected.contains(&voter))
+            })
     }
 
     fn is_last_member(&self) -> bool {
