@@ -245,8 +245,13 @@ pub fn reconcile(document: &mut Value, existing: &Value, may_overwrite: bool) ->
 /// been [reconciled](reconcile).
 ///
 /// What remains is the topology, and the policies and permissions of new virtual hosts. A new binding of an existing exchange remains only
-/// if it cannot divert, reject or expose that exchange's messages.
-pub fn withhold_privileged(document: &mut Value, existing: &Value) -> Vec<String> {
+/// if it cannot divert, reject or expose that exchange's messages. `routing_queues` has the virtual host and the name of each new queue that
+/// will dead-letter or reject messages because of a policy.
+pub fn withhold_privileged(
+    document: &mut Value,
+    existing: &Value,
+    routing_queues: &BTreeSet<(String, String)>,
+) -> Vec<String> {
     let names = |section| -> BTreeSet<&str> { items(existing, section).iter().map(|it| text(it, "name")).collect() };
     let (vhosts, users, mut withheld) = (names("vhosts"), names("users"), Vec::new());
     for (section, noun, fields) in SECTIONS {
@@ -277,6 +282,7 @@ pub fn withhold_privileged(document: &mut Value, existing: &Value) -> Vec<String
         |queue: &&Value| ["x-overflow", "x-dead-letter-exchange"].iter().all(|key| queue["arguments"][key].is_null());
     let new_plain_queues: BTreeSet<(String, String)> = (items(document, "queues").iter().filter(is_plain))
         .map(|queue| (text(queue, "vhost").to_owned(), text(queue, "name").to_owned()))
+        .filter(|queue| !routing_queues.contains(queue))
         .collect();
     retain(document, "bindings", |item| {
         let vhost = text(item, "vhost");
@@ -297,10 +303,9 @@ pub fn withhold_privileged(document: &mut Value, existing: &Value) -> Vec<String
     withheld
 }
 
-/// The virtual hosts in which a user can read only some messages, or a policy can divert or reject messages.
+/// The virtual hosts in which a user can read only some messages, or a policy sets an alternate exchange.
 fn restricted_vhosts(existing: &Value) -> BTreeSet<&str> {
-    let keys = ["alternate-exchange", "overflow", "dead-letter-exchange"];
-    let routes = |policy: &Value| keys.iter().any(|key| !policy["definition"][key].is_null());
+    let routes = |policy: &Value| !policy["definition"]["alternate-exchange"].is_null();
     let policies = items(existing, "policies").iter().filter(|policy| routes(policy));
     let operator_policies = items(existing, "parameters").iter().filter(|parameter| routes(&parameter["value"]));
     let readers =

@@ -199,6 +199,7 @@ impl Node {
         let former: Vec<_> =
             self.membership().nodes().into_iter().filter(|it| it.member != self.peers().me()).collect();
         let removed: Vec<&str> = former.iter().map(|node| node.name.as_str()).collect();
+        let neighbours = self.membership().neighbours();
         self.record_former_ids(&removed);
         let removals = former.iter().map(|node| ClusterOp::RemoveNode { member: node.member.raw() });
         // The log can contain the removal of this node, for example after an interrupted reset.
@@ -215,7 +216,7 @@ impl Node {
         // queue with such an ID would inherit their messages. Each barrier uses up one index.
         let last_declaration = self.last_declaration_in_shards().await;
         while self.wait_for_metadata().await.is_err() || self.directory.metadata_applied() < last_declaration {}
-        self.membership().end_recovery()?;
+        self.membership().end_recovery(neighbours)?;
         tracing::warn!(removed = removed.join(", "), "recovery is complete: this node is the only cluster member");
         crate::audit::Actor::internal().record("cluster.recover", "", "").with("removed", removed).succeeded();
         Ok(())

@@ -73,7 +73,8 @@ impl Machine {
         let has_expiry = self.settings.rule(|limits| limits.expires_ms).is_some();
         match &mut self.upkeep {
             Some(upkeep) if has_expiry && (1..Journal::IN_USE).contains(&upkeep.used_until_ms) => {
-                upkeep.used_at = upkeep.used_until_ms.min(latest).max(up_since);
+                upkeep.used_at =
+                    upkeep.used_until_ms.min(latest.saturating_add(crate::usage::NODE_STOP_MS)).max(up_since);
             }
             _ => self.used(latest),
         }

@@ -62,6 +62,8 @@ pub struct Shard {
     /// Set only during [`Shard::execute_postponed`].
     postponed_at: Option<Sequence>,
     failover_timeouts: FailoverTimeouts,
+    /// See [`Shard::set_available_for`].
+    outage_end_ms: Option<u64>,
     aliases: Aliases,
     /// The idempotent publishes that [`Shard::apply`] has accepted.
     publishes: crate::PublishIds,

@@ -10,6 +10,10 @@ const USE_ROUNDED_TO: u64 = 16;
 /// and its clients cannot reconnect meanwhile.
 pub(crate) const NODE_STOP_MS: u64 = 10_000;
 
+/// After an outage, clients get a queue's expiry to return, within these bounds. The lower one limits the wake-ups during the outage. The upper
+/// one covers usual reconnection delays, and lets a long expiry end between repeated outages.
+const OUTAGE_GRACE_MS: (u64, u64) = (100, 30_000);
+
 impl ConsumerId {
     /// The reserved number of a shovel's consumer on a durable auto-delete queue. The queue outlives this consumer, because the shovel
     /// reconnects. A leader of an earlier release treats it as any other consumer.
@@ -24,7 +28,10 @@ impl Machine {
     /// Records a use, such as the start or end of a consumer.
     pub(crate) fn used(&mut self, now: u64) {
         let Some(upkeep) = &mut self.upkeep else { return };
-        upkeep.used_at = now;
+        // A stopping node extends a use beyond the present, until a consumer returns.
+        let extended_to =
+            if self.consumers.len() == 0 { upkeep.used_at.min(now.saturating_add(NODE_STOP_MS)) } else { 0 };
+        upkeep.used_at = now.max(extended_to);
         let expires_ms = self.settings.rule(|limits| limits.expires_ms);
         let auto_delete = self.settings.auto_delete;
         if !self.settings.durable {
@@ -91,6 +98,14 @@ impl Machine {
             && (self.settings.auto_delete || self.settings.rule(|limits| limits.expires_ms).is_some())
     }
 
+    /// Postpones an expiry that is due before clients have had time to return from an outage.
+    pub(crate) fn outlast_outage(&mut self, outage_end_ms: u64) {
+        if let (Some(expires_ms), Some(upkeep)) = (self.settings.rule(|limits| limits.expires_ms), &mut self.upkeep) {
+            let earliest = outage_end_ms.saturating_add(expires_ms.clamp(OUTAGE_GRACE_MS.0, OUTAGE_GRACE_MS.1));
+            upkeep.used_at = upkeep.used_at.max(earliest.saturating_sub(expires_ms));
+        }
+    }
+
     /// Whether the queue has been unused for so long that it is deleted.
     pub(crate) fn is_abandoned(&self) -> bool {
         let now = self.upkeep.as_ref().map(|upkeep| upkeep.now);
@@ -133,6 +148,21 @@ mod tests {
             machine.begin((300, 300), 0, false, FailoverTimeouts::DEFAULT);
             assert_eq!(machine.abandoned_at().is_none(), is_kept);
         }
+    }
+
+    #[test]
+    fn the_extension_for_a_stopping_node_survives_another_use_and_a_leader_change() {
+        let limits = QueueLimits { expires_ms: Some(1000), ..QueueLimits::default() };
+        let settings = Settings { durable: true, limits: Some(limits.into()), ..Settings::default() };
+        let mut machine = Machine::new(QueueId(1), settings.clone());
+        machine.used(100 + NODE_STOP_MS);
+        machine.used(200);
+        assert_eq!(machine.abandoned_at(), Some(11_100));
+        let until_ms = machine.take_journal().used_until_ms.expect("the use is logged");
+        machine.note_use(until_ms);
+        machine.reset(settings);
+        machine.begin((300, 300), 0, false, FailoverTimeouts::DEFAULT);
+        assert!(machine.abandoned_at() >= Some(11_100));
     }
 
     #[test]

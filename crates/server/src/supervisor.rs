@@ -321,12 +321,7 @@ impl Supervisor {
                         node,
                         "another node is joining; restarting in cluster mode, which closes all client connections"
                     );
-                    // The probe of `warrenmq recover` also causes this restart, and the recovered node does not repeat its claim.
-                    let claim = self.phase().app().and_then(|app| app.broker.node().membership().unconfirmed_claim());
                     self.grow().await?;
-                    if let (Some(claim), Some(app)) = (claim, self.phase().app()) {
-                        app.broker.node().membership().check_claim(&claim);
-                    }
                 }
                 Err(error) => {
                     tracing::info!("no other node can join this one: {error}");

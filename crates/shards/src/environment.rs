@@ -138,6 +138,10 @@ impl Environment for NodeEnvironment<'_> {
         !self.context.peers().had_time_to_connect()
     }
 
+    fn available_for_ms(&self) -> u64 {
+        u64::try_from(self.context.peers().available_for().as_millis()).unwrap_or(u64::MAX)
+    }
+
     fn is_draining(&self, node: Option<MemberId>) -> bool {
         self.context.groups().is_draining(node.unwrap_or(self.context.peers().me()))
     }

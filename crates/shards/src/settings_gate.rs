@@ -24,6 +24,8 @@ pub(crate) trait SettingsSource {
 pub(crate) struct SettingsGate {
     /// A queue has had a TTL, a length limit, an expiry or a message with its own TTL, so any turn can remove messages.
     is_always_required: bool,
+    /// A queue has had an expiry.
+    pub(crate) has_expiry: bool,
     /// A queue has had a delivery limit.
     pub(crate) has_delivery_limit: bool,
     /// A queue has been set to deliver before the sync.
@@ -43,6 +45,7 @@ impl SettingsGate {
     pub(crate) fn note(&mut self, settings: &Settings) {
         self.delivers_early |= settings.deliver_before_sync == Some(true);
         let Some(limits) = settings.limits.as_deref() else { return };
+        self.has_expiry |= limits.expires_ms.is_some();
         self.has_delivery_limit |= limits.delivery_limit.is_some();
         self.is_always_required |=
             limits.message_ttl_ms.or(limits.expires_ms).or(limits.max_length).or(limits.max_length_bytes).is_some();

@@ -154,6 +154,10 @@ impl Environment for &FakeNode {
         self.is_cut_off.get()
     }
 
+    fn available_for_ms(&self) -> u64 {
+        u64::MAX
+    }
+
     fn is_draining(&self, _: Option<MemberId>) -> bool {
         self.is_draining.get()
     }

@@ -29,7 +29,7 @@ impl Admin {
                 "Do not reset a node. If the secrets are the same, follow \"Two clusters\" in the disaster recovery guide",
             ));
         }
-        if let Some(other) = self.node.membership().unconfirmed_claim().map(|claim| claim.node) {
+        if let Some(other) = self.node.membership().unconfirmed_claim() {
             problems.push(problem(
                 "split_cluster",
                 Severity::Critical,

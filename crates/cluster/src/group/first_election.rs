@@ -37,6 +37,15 @@ pub struct AwaitedVoters {
     pub has_majority: bool,
 }
 
+/// Where the metadata places a group. The default stands for an unknown placement.
+#[derive(Clone, Debug, Default)]
+pub struct AssignedReplicas {
+    /// The nodes that can be in the current configuration.
+    pub possible: Vec<MemberId>,
+    /// The nodes that have received the group and are not leaving it.
+    pub settled: Vec<MemberId>,
+}
+
 /// The state of a restricted member.
 #[derive(Debug)]
 pub(super) struct FirstElection {
@@ -55,7 +64,7 @@ impl Group {
             risk.filter(|_| applies).map(|risk| FirstElection { risk, log_ends: BTreeMap::new(), is_wait_over: false });
     }
 
-    pub(crate) fn set_assigned_replicas(&mut self, replicas: Option<Vec<MemberId>>) {
+    pub(crate) fn set_assigned_replicas(&mut self, replicas: Option<AssignedReplicas>) {
         self.assigned_replicas = replicas;
     }
 
@@ -63,7 +72,16 @@ impl Group {
     /// could form a majority of their old configuration.
     pub(super) fn may_both_be_former_replicas(&self, candidate: u64) -> bool {
         let is_other = |replica: &MemberId| *replica != self.me && replica.raw() != candidate;
-        !self.is_history_confirmed() && self.assigned_replicas.as_ref().is_some_and(|it| it.iter().all(is_other))
+        !self.is_history_confirmed()
+            && self.assigned_replicas.as_ref().is_some_and(|it| it.possible.iter().all(is_other))
+    }
+
+    /// Whether this member's log may predate a completed move, so that it must not be elected.
+    fn may_have_missed_move(&self) -> bool {
+        let is_newer = |assigned: &AssignedReplicas| {
+            assigned.possible.is_empty() || !assigned.settled.iter().all(|it| self.configuration().contains(*it))
+        };
+        !self.is_history_confirmed() && self.assigned_replicas.as_ref().is_some_and(is_newer)
     }
 
     /// Stops waiting for further reports, and discards those of disconnected voters.
@@ -85,9 +103,7 @@ impl Group {
     pub(crate) fn awaited_voters(&self) -> Option<AwaitedVoters> {
         let first = self.first_election.as_ref()?;
         let absent: Vec<_> = self.other_voters().filter(|voter| !first.log_ends.contains_key(voter)).collect();
-        let is_placed = self.assigned_replicas.as_ref().is_none_or(|replicas| !replicas.is_empty());
-        let has_majority =
-            is_placed && self.leader().is_none() && self.configuration().quorum(|voter| !absent.contains(&voter));
+        let has_majority = self.leader().is_none() && self.configuration().quorum(|voter| !absent.contains(&voter));
         Some(AwaitedVoters { absent, has_majority })
     }
 
@@ -112,6 +128,12 @@ impl Group {
 
     /// Takes note of a peer's message, and returns whether Raft may see it.
     pub(super) fn passes_first_election(&mut self, message: &Message) -> bool {
+        if message.get_msg_type() == MessageType::MsgRequestPreVoteResponse
+            && !message.reject
+            && self.may_have_missed_move()
+        {
+            return false;
+        }
         let Some(risk) = self.first_election.as_ref().map(|first| first.risk) else { return true };
         match message.get_msg_type() {
             // A leader hands over only to a member that has its whole log.

@@ -49,7 +49,7 @@ pub(crate) use cache::{Payload, kind, payload, raft_entry, tag};
 pub use closing::{AckMark, Removal, Tombstone, has_tombstone};
 pub(crate) use disk::Disk;
 pub use epoch::{MAX_EPOCH, epoch_of, first_term};
-pub use first_election::{AwaitedVoters, StartRisk};
+pub use first_election::{AssignedReplicas, AwaitedVoters, StartRisk};
 pub(crate) use guard::MAX_NUMBER;
 pub use hard_state::fuzz_records;
 pub use lease::LeaseTerm;
@@ -174,7 +174,7 @@ pub(crate) struct Group {
     /// Set while this member restricts its first election.
     first_election: Option<FirstElection>,
     /// See [`crate::Node::set_assigned_replicas`].
-    assigned_replicas: Option<Vec<MemberId>>,
+    assigned_replicas: Option<AssignedReplicas>,
     /// Delays the replacement of those entries until the application has saved them.
     superseded: superseded::Superseded,
     /// Where the terms began that were elected while a member was absent, oldest first.

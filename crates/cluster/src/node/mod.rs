@@ -25,8 +25,8 @@ use crate::{
     error::{ClusterError, ProposeError},
     event::{Event, Fault, Proposed},
     group::{
-        AckMark, AwaitedVoters, Disk, Fetch, Group, GroupCounts, GroupStart, Output, Payload, Removal, ResponseTimes,
-        StartRisk, Tombstone,
+        AckMark, AssignedReplicas, AwaitedVoters, Disk, Fetch, Group, GroupCounts, GroupStart, Output, Payload,
+        Removal, ResponseTimes, StartRisk, Tombstone,
     },
     input::Malformed,
     member::{Configuration, ConfigurationChange, MemberId},
@@ -250,6 +250,12 @@ impl Node {
         self.transfers.wanted.remove(&group);
     }
 
+    /// Whether this node cannot exchange messages with a majority of a group's voters.
+    pub fn is_cut_off(&self, group: GroupId) -> bool {
+        let is_reached = |voter| voter == self.me || self.peers.is_reachable(voter);
+        self.groups.get(&group).is_some_and(|group| !group.lock().configuration().quorum(is_reached))
+    }
+
     /// Whether nothing has arrived on the link to a peer for an election timeout.
     pub fn is_silent(&self, peer: MemberId) -> bool {
         self.peers.is_silent(peer)
@@ -336,9 +342,8 @@ impl Node {
         self.each_group(|group, _| group.await_voters(risk));
     }
 
-    /// Sets the nodes that store a group or are receiving it. `None` stands for all nodes, and an empty list for an unknown placement.
-    /// After a restart, a member that is not among them votes only for candidates that are.
-    pub fn set_assigned_replicas(&mut self, group: GroupId, replicas: Option<Vec<MemberId>>) {
+    /// Restricts the elections after a restart to the replicas that know of a group's moves. `None` lifts the restriction.
+    pub fn set_assigned_replicas(&mut self, group: GroupId, replicas: Option<AssignedReplicas>) {
         self.with_group(group, |group, _| group.set_assigned_replicas(replicas));
     }
 

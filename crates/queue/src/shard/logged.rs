@@ -255,6 +255,11 @@ impl Shard {
         self.queues.values_mut().for_each(|entry| entry.machine.reservation.awaits_reports = true);
     }
 
+    /// Sets for how long clients have been able to use the queues. No queue expires directly after an outage.
+    pub fn set_available_for(&mut self, duration_ms: u64) {
+        self.outage_end_ms = self.work.latest().checked_sub(duration_ms);
+    }
+
     /// Every node has reported or is considered dead.
     pub fn end_reports(&mut self) {
         for (&queue, entry) in &mut self.queues {

@@ -211,6 +211,9 @@ impl Shard {
         // A read can find messages that need upkeep.
         if machine.has_upkeep() && result == Ok(false) {
             machine.set_now(cx.now);
+            if let Some(end_ms) = self.outage_end_ms {
+                machine.outlast_outage(end_ms);
+            }
             let must_expire = machine.settings().dead_letters() && !is_draining;
             if (machine.is_abandoned() && !must_expire) || (is_draining && machine.is_drained()) {
                 self.drop_queue(queue, effects);

@@ -85,26 +85,23 @@ impl Driver {
                 status_sent_at = peers.now();
                 peers.broadcast(&self.status());
                 membership.update_lost_voters();
+                membership.poll_move_guard();
                 self.time.update_time();
             }
             if groups.tick(STATUS_INTERVAL).await {
                 membership.restart_guard().poll_voter_wait(membership.formation());
                 groups.update_term_starts();
-                peers.expire_dead_nodes(
-                    || self.has_majority(),
-                    |member| {
-                        groups.table().broadcast(|| ShardInput::Leader(LeaderInput::ForwarderLost(member)));
-                        groups.metadata().send(MetadataInput::IncarnationEnded);
-                    },
-                );
+                peers.expire_dead_nodes(self.is_cut_off(), |member| {
+                    groups.table().broadcast(|| ShardInput::Leader(LeaderInput::ForwarderLost(member)));
+                    groups.metadata().send(MetadataInput::IncarnationEnded);
+                });
             }
         }
     }
 
-    /// Whether this node and the connected nodes are a majority of the metadata voters.
-    fn has_majority(&self) -> bool {
-        let is_connected = |voter| voter == self.peers.me() || self.peers.link(voter).is_some();
-        self.groups.view(durable::METADATA).is_some_and(|view| view.configuration.quorum(is_connected))
+    /// Whether this node and the nodes that it communicates with are no majority of the metadata voters. A silent link does not count.
+    fn is_cut_off(&self) -> bool {
+        self.groups.inspect(|node| node.is_cut_off(durable::METADATA)) == Some(true)
     }
 
     /// Announces this node's resource alarms, so that the other nodes also block publishers.
@@ -233,6 +230,7 @@ impl Driver {
                 room_bytes,
                 may_be_outdated: _,
             } => {
+                peers.links_reported(&links);
                 let previous = peers.update(from, |peer| {
                     (peer.wants_standby, peer.links, peer.room_bytes) = (Some(is_standby), links, room_bytes);
                     (peer.alarms, peer.has_data, peer.free_bytes) = (alarms, has_data, free_bytes);

@@ -1,6 +1,5 @@
 //! Handles authenticated callers from outside this node's cluster: nodes that want to join, and a former cluster.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -11,10 +10,10 @@ use cluster::MemberId;
 use cluster::link::{Established, Local, Role};
 use storage::StorageError;
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::Membership;
-use super::joining::{Introduction, introduction_at, membership, read_introduction};
+use super::joining::{Introduction, membership, read_introduction};
 use super::stored_formation::store_joined;
 use crate::former_cluster::FormerCluster;
 use crate::settings::{ClusterSettings, is_name_of};
@@ -23,8 +22,8 @@ use crate::transport::{
     Credentials, FAILURE_PAUSE, HANDSHAKE_TIMEOUT, LinkError, Listeners, Reader, remote_commands, temporary_identity,
 };
 
-/// How often the sender of an unconfirmed claim is asked for its state. It stops connecting when it no longer has this node as a member.
-const CLAIM_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// How long an unconfirmed claim is reported. A running node repeats its claim several times within this period.
+const CLAIM_TTL: Duration = Duration::from_secs(10);
 
 /// A node that has connected and knows the secret.
 #[derive(Debug)]
@@ -45,7 +44,7 @@ impl FormerCluster {
 
     /// The cluster that `node` has introduced. `None`: it does not list the node `own`.
     pub(super) fn of(node: String, introduction: Introduction, own: &str) -> Option<Self> {
-        let Introduction { cluster: id, member, contacts, has_met_peers, may_be_outdated, .. } = introduction;
+        let Introduction { cluster: id, contacts, has_met_peers, may_be_outdated, .. } = introduction;
         let is_member = membership(&contacts, own)?;
         Some(Self {
             node,
@@ -53,7 +52,6 @@ impl FormerCluster {
             is_recovered: false,
             leaves_peers: false,
             id,
-            member,
             contacts,
             has_met_peers,
             may_be_outdated,
@@ -117,7 +115,7 @@ impl Membership {
     ///
     /// A node that is configured to run alone may have been removed from that cluster on purpose. Only a member with current metadata
     /// can rule that out. The wait does not delay the cluster, because this node would join it without a vote.
-    pub fn check_claim(&self, former: &FormerCluster) -> bool {
+    pub(super) fn check_claim(&self, former: &FormerCluster) -> bool {
         let settings = self.peers.settings();
         let expects_cluster = self.is_unused.load(Ordering::Acquire)
             || settings.uses_discovery
@@ -132,30 +130,14 @@ impl Membership {
                 "another cluster may have this node as a member; waiting for its majority to confirm that"
             );
         }
-        *self.unconfirmed_claim.lock() = Some(former.clone());
+        *self.unconfirmed_claim.lock() = Some((former.node.clone(), Instant::now()));
         false
     }
 
-    /// Another cluster that has this node as a member, according to a node whose metadata may be outdated.
-    pub fn unconfirmed_claim(&self) -> Option<FormerCluster> {
-        self.unconfirmed_claim.lock().clone()
-    }
-
-    /// Follows the sender of an unconfirmed claim. The claim ends if that node learns of this one's removal. It is confirmed if an operator
-    /// recovers that node, because its metadata is then the cluster's. `own` must have the cluster secret.
-    pub async fn follow_claims(&self, own: &ClusterSettings) -> Infallible {
-        loop {
-            tokio::time::sleep(CLAIM_POLL_INTERVAL).await;
-            let Some(claim) = self.unconfirmed_claim() else { continue };
-            let Some((_, address)) = claim.contacts.first() else { continue };
-            let Some(current) = introduction_at(own, address).await else { continue };
-            if current.member == claim.member && current.cluster != claim.id && self.is_looking_for_former_cluster() {
-                let (id, contacts) = (current.cluster, current.contacts);
-                self.offer_former_cluster(FormerCluster { id, contacts, may_be_outdated: false, ..claim });
-            } else if membership(&current.contacts, &own.name) != Some(true) {
-                *self.unconfirmed_claim.lock() = None;
-            }
-        }
+    /// A running node of another cluster that lists this one as a member, but may have outdated metadata.
+    pub fn unconfirmed_claim(&self) -> Option<String> {
+        let (node, received) = self.unconfirmed_claim.lock().clone()?;
+        (received.elapsed() < CLAIM_TTL).then_some(node)
     }
 
     /// Whether the configured node list has this node.

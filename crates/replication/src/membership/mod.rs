@@ -2,6 +2,7 @@
 
 pub(crate) mod invitation;
 pub(crate) mod joining;
+mod move_guard;
 mod placement;
 pub(crate) mod quorum_check;
 mod restart_guard;
@@ -21,7 +22,9 @@ use metadata::NodeRecord;
 use parking_lot::{Mutex, RwLock};
 use storage::{GroupId, Snapshots, StorageError};
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 
+use self::move_guard::MoveGuard;
 pub use self::placement::ClusterNode;
 use self::restart_guard::RestartGuard;
 pub use self::restart_guard::record_truncation;
@@ -55,8 +58,13 @@ pub struct Membership {
     groups: Arc<Groups>,
     formation: StoredFormation,
     restart_guard: RestartGuard,
+    /// Locked after `shard_map`.
+    move_guard: MoveGuard,
     /// The names of the members that a recovery has removed.
     former_members: RwLock<BTreeSet<String>>,
+    /// The addresses of those that a recovery has removed in this run, by name, until they are members again. A replacement without a node
+    /// list learns of the cluster only when it is contacted.
+    awaited_replacements: RwLock<BTreeMap<Box<str>, Box<str>>>,
     /// `None` until this node's metadata is current.
     rules: RwLock<Option<Rules>>,
     /// The members that have been down for so long that other nodes get their votes.
@@ -74,8 +82,8 @@ pub struct Membership {
     dismissal: watch::Sender<Option<Dismissal>>,
     /// Another cluster that lists this node as a member. It is looked for only while there is a subscriber.
     former_cluster: watch::Sender<Option<FormerCluster>>,
-    /// The last claim that [`Self::check_claim`] has rejected.
-    unconfirmed_claim: Mutex<Option<FormerCluster>>,
+    /// The sender and the arrival time of the last claim that [`Self::check_claim`] has rejected.
+    unconfirmed_claim: Mutex<Option<(String, Instant)>>,
     /// The subscriber of `former_cluster` has never served a client.
     is_unused: AtomicBool,
     /// That subscriber has received a cluster, and stops the broker.
@@ -96,7 +104,9 @@ impl Membership {
             restart_guard: RestartGuard::new(Arc::clone(&groups), snapshots.clone()),
             peers,
             groups,
+            move_guard: MoveGuard::default(),
             former_members: RwLock::default(),
+            awaited_replacements: RwLock::default(),
             rules: RwLock::default(),
             lost: RwLock::default(),
             shard_map: Mutex::default(),
@@ -153,6 +163,7 @@ impl Membership {
     /// Takes the members from the applied metadata.
     pub fn set_nodes(&self, nodes: &BTreeMap<u64, NodeRecord>) {
         self.peers.set_members(nodes);
+        self.awaited_replacements.write().retain(|name, _| nodes.values().all(|node| node.name != *name));
         self.members_changed.notify_one();
         self.update_placement();
     }
@@ -182,6 +193,7 @@ impl Membership {
         } else {
             nodes.values().map(|node| (node.name.clone(), node.address.clone())).collect()
         };
+        neighbours.extend(self.awaited_replacements.read().clone());
         neighbours.retain(|_, address| !address.is_empty());
         // A configured address overrides the one that a node announces.
         let configured = self.peers.settings().peers.iter();
@@ -291,7 +303,7 @@ impl Membership {
                 is_recovered: true,
                 leaves_peers: false,
                 id: recovered,
-                member: from,
+
                 contacts: self.formation.contacts(),
                 has_met_peers: true,
                 may_be_outdated: false,
@@ -335,11 +347,13 @@ impl Membership {
         *self.former_members.write() = names;
     }
 
-    /// Completes a recovery. The metadata must list no other member.
+    /// Completes a recovery. The metadata must list no other member. `former_neighbours` are the [`Self::neighbours`] from before.
     ///
     /// # Errors
     /// The record cannot be written. The next start repeats the recovery.
-    pub fn end_recovery(&self) -> Result<(), StorageError> {
+    pub fn end_recovery(&self, former_neighbours: BTreeMap<Box<str>, Box<str>>) -> Result<(), StorageError> {
+        *self.awaited_replacements.write() = former_neighbours;
+        self.members_changed.notify_one();
         self.formation.end_recovery()?;
         self.update_placement();
         Ok(())

@@ -197,12 +197,11 @@ impl Membership {
         let mut needed = self.removed_members();
         needed.retain(|&member| self.may_be_in_shard(&map, member));
         let metadata_replicas = [&map.members[..], &needed].concat();
+        self.move_guard.update(&self.groups, &map, &needed);
         self.groups.with_node(|node, _| {
             node.set_standbys(map.rules.standbys.clone());
             node.set_lost(lost);
             for (group, Assignment { voters, leader }) in self.groups.ids().zip(&map.assignments) {
-                let record = map.rules.partial_record(group, &map.members);
-                node.set_assigned_replicas(group, record.map(|it| [&it.replicas[..], &it.next, &needed].concat()));
                 let replicas = if group == METADATA { Some(metadata_replicas.clone()) } else { map.replicas(group) };
                 if let Some(replicas) = replicas {
                     node.set_members(group, voters.clone(), replicas);
@@ -211,6 +210,14 @@ impl Membership {
             }
         });
         self.placement_changes.send_replace(());
+    }
+
+    /// Applies the timeout of the restricted elections after a restart. It is called periodically.
+    pub(crate) fn poll_move_guard(&self) {
+        let map = self.shard_map.lock();
+        if map.is_partial() {
+            self.move_guard.update(&self.groups, &map, &self.removed_members());
+        }
     }
 
     /// The removed members that are still replicas of the metadata.

@@ -33,16 +33,6 @@ pub fn record_truncation(snapshots: &Snapshots) {
     }
 }
 
-/// Suspends the votes in the shards that only some members store, until current metadata shows whether they have moved.
-fn await_placement(node: &mut Node, starts: &[GroupStart]) {
-    let members = node.view(durable::METADATA).map(|view| view.configuration.members()).unwrap_or_default();
-    for start in starts {
-        if node.view(start.group).is_some_and(|view| !members.iter().all(|it| view.configuration.contains(*it))) {
-            node.set_assigned_replicas(start.group, Some(Vec::new()));
-        }
-    }
-}
-
 /// A wait that is in progress.
 struct VoterWait {
     risk: StartRisk,
@@ -79,7 +69,7 @@ impl RestartGuard {
             let is_truncated = !matches!(self.snapshots.load(TRUNCATED), Ok(None));
             let risk = if is_truncated { StartRisk::TruncatedLog } else { StartRisk::Restart };
             node.await_voters(Some(risk));
-            await_placement(node, starts);
+            super::move_guard::await_placement(node, starts);
             *voter_wait = Some(VoterWait { risk, majority_since: None, is_logged: false });
             self.watch_superseded(node);
             if self.histories.has_restored_peer() {

@@ -43,7 +43,12 @@ impl ShardMap {
 
     /// The voters that the record of a shard implies. The result is empty if every member stores the shard.
     pub(super) fn assigned_voters(&self, shard: ShardId) -> Configuration {
-        let voters = self.partial_record(shard).map_or(&[][..], |_| self.voters(shard_group(shard)));
+        let voters = self.partial_record(shard).map_or(&[][..], |record| {
+            // The receiver of a move has no vote until it has the data.
+            let is_moving =
+                !record.replicas.is_empty() && record.next.iter().any(|node| !record.replicas.contains(node));
+            if is_moving { &record.replicas } else { self.voters(shard_group(shard)) }
+        });
         Configuration::of_voters(voters.iter().copied())
     }
 

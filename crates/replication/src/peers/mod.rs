@@ -69,6 +69,8 @@ pub struct PeerState {
     dead_at: Option<Duration>,
     /// When its last link ended.
     disconnected_at: Duration,
+    /// Until when it counts as running without a link, because another node has reached it.
+    running_until: Duration,
 }
 
 /// This node and the nodes that it communicates with.
@@ -404,6 +406,7 @@ impl Peers {
                 links: Vec::new(),
                 dead_at: None,
                 disconnected_at: Duration::ZERO,
+                running_until: Duration::ZERO,
             });
         }
         change(&mut states[index])
@@ -425,10 +428,8 @@ impl Peers {
     /// runs only while no connected node has a link to that node.
     ///
     /// No timeout runs while this node lacks a majority. It can still lead a shard whose consumers are on the other side of the partition.
-    pub(crate) fn expire_dead_nodes(&self, has_majority: impl FnOnce() -> bool, report: impl Fn(MemberId)) {
+    pub(crate) fn expire_dead_nodes(&self, is_cut_off: bool, report: impl Fn(MemberId)) {
         let (now, timeouts) = (self.now(), self.timeouts());
-        let is_absent = |member: MemberId| member != self.me && self.link(member).is_none();
-        let is_cut_off = self.members().into_iter().any(is_absent) && !has_majority();
         if is_cut_off {
             *self.cut_off_at.lock() = now;
         }
@@ -465,6 +466,23 @@ impl Peers {
         self.now() > *self.cut_off_at.lock() + self.timeouts().node_dead(false)
     }
 
+    /// For how long this node has been neither paused nor cut off from the majority.
+    pub fn available_for(&self) -> Duration {
+        let now = self.now();
+        now.saturating_sub(self.long_pauses.resumed_at(now).max(*self.cut_off_at.lock()))
+    }
+
+    /// Takes the links that a node reports.
+    pub(crate) fn links_reported(&self, links: &[MemberId]) {
+        let (now, timeouts) = (self.now(), self.timeouts());
+        for peer in self.states.write().iter_mut().filter(|peer| !peer.is_up && links.contains(&peer.member)) {
+            // An earlier report can predate the peer's exit.
+            if now > peer.disconnected_at + timeouts.node_dead(true) {
+                peer.running_until = now + timeouts.silence();
+            }
+        }
+    }
+
     /// Whether an incarnation has ended, as far as this node can tell.
     pub fn has_ended(&self, owner: OwnerNode) -> bool {
         if owner.member == self.me.raw() {
@@ -476,6 +494,7 @@ impl Peers {
             Some(peer) if peer.is_up => peer.incarnation != 0 && peer.incarnation != owner.run,
             // Only the connection to this node is down, so the owner can still serve its queues.
             _ if reported_links(&peers).any(|member| member.raw() == owner.member) => false,
+            Some(peer) if self.now() < peer.running_until => false,
             Some(peer) => peer.dead_at.is_none() && (peer.incarnation != 0 || had_time_to_connect),
             None => had_time_to_connect,
         }

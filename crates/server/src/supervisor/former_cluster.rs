@@ -93,10 +93,12 @@ impl Supervisor {
         if !broker::is_unused(data_dir) {
             return Ok(());
         }
+        // Only an outdated node can have this one as a member after it has left.
+        let is_separate = own.peers.len() <= 1 && broker::has_left_cluster(data_dir);
         // A node that knows its peers asks them.
         let former = if knows_peers(&own) { None } else { listen(&own).await };
-        let Some(former) = former else {
-            if let Err(error) = broker::mark_founded_on_empty_disk(data_dir, true) {
+        let Some(former) = former.filter(|former| !(is_separate && former.is_member)) else {
+            if !is_separate && let Err(error) = broker::mark_founded_on_empty_disk(data_dir, true) {
                 tracing::debug!(%error, "cannot mark the data directory as provisional");
             }
             return Ok(());

@@ -170,12 +170,15 @@ fn a_former_majority_gives_up_its_history_after_a_recovery() {
         scenario.until(RECOVERY_MS, "the founder does not lead", |it| it.world.led_epoch(survivor, shard) == Some(1));
         scenario.fill(observer, queue, 50);
 
-        if do_restart {
-            majority.into_iter().for_each(|host| scenario.world.crash(host, true));
-        }
         scenario.until(RECOVERY_MS, "the former majority has no leader of its own", |it| {
             majority.iter().any(|host| it.world.led_epoch(*host, shard) == Some(0))
         });
+        if do_restart {
+            majority.into_iter().for_each(|host| scenario.world.crash(host, true));
+            scenario.pass(RECOVERY_MS / 2);
+            let has_leader = majority.iter().any(|host| scenario.world.led_epoch(*host, shard).is_some());
+            assert!(!has_leader, "restarted replicas elect no leader without current metadata");
+        }
         scenario.world.separate(majority, 0);
         scenario.await_stable_placement();
         scenario.verify_closed_replicas();
