@@ -106,6 +106,9 @@ pub struct Report {
     pub notes: Vec<String>,
     /// What could not be restored.
     pub problems: Vec<String>,
+    /// The messages of a merge that the cluster's definitions may drop later. A handover keeps its backup for them.
+    #[serde(default)]
+    pub at_risk: Vec<String>,
 }
 
 impl Report {

@@ -61,7 +61,7 @@ pub fn merge(path: &Path, socket: UnixStream, edit: impl FnOnce(&mut Value)) -> 
     let sent = sent.and_then(|()| Ok(frames.end()?));
     let _ = socket.shutdown(Shutdown::Write);
     let finished: Report = answers.json(Kind::Control).context(PartlyMerged)?;
-    let mut left_out = [prepared.problems, finished.problems].concat();
+    let mut left_out = [prepared.problems, finished.problems, prepared.at_risk].concat();
     if backup.manifest.missing_messages() > 0 {
         left_out.extend(backup.manifest.describe_missing());
     }

@@ -104,9 +104,8 @@ impl Decisions<'_> {
             let name = entry.name.as_str();
             if original.get(name).zip(settings.get(name)).is_some_and(|(old, new)| removes_more(old, new)) {
                 if self.plan.if_exists == IfExists::Merge {
-                    // A handover deletes its backup unless a problem is reported.
                     self.report
-                        .problems
+                        .at_risk
                         .push(format!("the messages of {entry}, if the cluster's stricter settings drop them"));
                 }
                 self.report.notes.push(format!(

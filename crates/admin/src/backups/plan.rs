@@ -348,24 +348,20 @@ impl Admin {
         if is_new_installation {
             report.notes.extend(describe_extra_users(document, &existing));
         }
-        let differences = reconcile(document, &existing, may_overwrite);
-        let has_differences = !differences.is_empty();
-        report.notes.extend(differences);
+        report.notes.extend(reconcile(document, &existing, may_overwrite));
         replaced.add_broker_bindings(document, &existing);
         let purged = replaced.purged.iter().filter(|(entry, _)| entry.kind == QueueKind::Queue);
         let emptied = purged.map(|(entry, _)| (entry.vhost.as_str(), entry.name.as_str())).chain(recreated).collect();
         if if_exists == IfExists::Merge {
-            let withheld = restrict_to_merge(document, &plan.policies, &existing);
-            if has_differences || !withheld.is_empty() {
-                let is_routed_later = |it: &&QueueEntry| {
-                    !it.live.0.is_empty() && (it.dead_letters || matches!(it.kind, QueueKind::Delayed(_)))
-                };
-                let describe = |entry| {
-                    format!("the messages of {entry}, if their later route depends on a definition that was left out")
-                };
-                report.problems.extend(plan.manifest.queues.iter().filter(is_routed_later).map(describe));
-            }
-            report.problems.extend(withheld);
+            report.problems.extend(restrict_to_merge(document, &plan.policies, &existing));
+            // Any definition of the cluster can end their route.
+            let is_routed_later = |it: &&QueueEntry| {
+                !it.live.0.is_empty()
+                    && (it.dead_letters || matches!(it.kind, QueueKind::Delayed(_)))
+                    && self.node.vhost(&it.vhost).is_some()
+            };
+            let describe = |entry| format!("the messages of {entry}, if their later route in this cluster drops them");
+            report.at_risk.extend(plan.manifest.queues.iter().filter(is_routed_later).map(describe));
         }
         if is_of_other_cluster {
             let backup::Manifest { definitions, cluster_name: original, .. } = &plan.manifest;
