@@ -126,7 +126,17 @@ impl Admin {
             epoch_of(Term(end.term)) == self.node.membership().epoch(shard)
                 && configuration.quorum(|voter| ends.iter().any(|(member, _)| *member == voter))
         });
-        if has_majority {
+        // Copies from before a move elect no leader while most of the recorded replicas are down.
+        let may_elect = self.node.membership().shard_map().partial_record(shard).is_none_or(|record| {
+            let is_running = |node: &&MemberId| **node == me || running.iter().any(|(member, _)| member == *node);
+            let is_current = |(_, end): &(MemberId, ReplicaEnd)| {
+                let is_listed = |voter: &u64| record.replicas.iter().chain(&record.next).any(|it| it.raw() == *voter);
+                end.voters[0].iter().all(is_listed)
+            };
+            best.is_some_and(is_current)
+                || record.replicas.iter().filter(is_running).count() * 2 > record.replicas.len()
+        });
+        if has_majority && may_elect {
             return Err("a majority of its voters is running, so it needs no recovery".to_owned());
         }
         Ok(best.cloned())

@@ -84,7 +84,7 @@ pub enum Event {
         /// It is the last.
         last: bool,
     },
-    /// The snapshot that came in is now the state of the group: use it in place of what is there, durably. The log has
+    /// The snapshot that came in is now the state of the group: it must durably replace the current one. The log has
     /// nothing up to its index any more.
     SnapshotInstalled {
         /// Its last entry.

@@ -54,14 +54,20 @@ pub(super) struct FirstElection {
     log_ends: BTreeMap<MemberId, LogEnd>,
     /// Whether the member has stopped waiting for reports. It still compares those that it has.
     is_wait_over: bool,
+    /// A node that it does not know as a voter has campaigned with a newer log, so its own voters may never return.
+    has_unknown_candidate: bool,
 }
 
 impl Group {
     /// Sets or lifts the restriction. It does not apply to a new member or a sole voter.
     pub(crate) fn await_voters(&mut self, risk: Option<StartRisk>) {
         let applies = self.inherited.is_some() && !self.is_sole_voter();
-        self.first_election =
-            risk.filter(|_| applies).map(|risk| FirstElection { risk, log_ends: BTreeMap::new(), is_wait_over: false });
+        self.first_election = risk.filter(|_| applies).map(|risk| FirstElection {
+            risk,
+            log_ends: BTreeMap::new(),
+            is_wait_over: false,
+            has_unknown_candidate: false,
+        });
     }
 
     pub(crate) fn set_assigned_replicas(&mut self, replicas: Option<AssignedReplicas>) {
@@ -79,7 +85,8 @@ impl Group {
     /// Whether this member's log may predate a completed move, so that it must not be elected.
     fn may_have_missed_move(&self) -> bool {
         let is_newer = |assigned: &AssignedReplicas| {
-            assigned.possible.is_empty() || !assigned.settled.iter().all(|it| self.configuration().contains(*it))
+            !self.configuration().voters.iter().all(|it| assigned.possible.contains(it))
+                || !assigned.settled.iter().all(|it| self.configuration().contains(*it))
         };
         !self.is_history_confirmed() && self.assigned_replicas.as_ref().is_some_and(is_newer)
     }
@@ -103,7 +110,8 @@ impl Group {
     pub(crate) fn awaited_voters(&self) -> Option<AwaitedVoters> {
         let first = self.first_election.as_ref()?;
         let absent: Vec<_> = self.other_voters().filter(|voter| !first.log_ends.contains_key(voter)).collect();
-        let has_majority = self.leader().is_none() && self.configuration().quorum(|voter| !absent.contains(&voter));
+        let has_majority = self.leader().is_none()
+            && (first.has_unknown_candidate || self.configuration().quorum(|voter| !absent.contains(&voter)));
         Some(AwaitedVoters { absent, has_majority })
     }
 
@@ -141,8 +149,11 @@ impl Group {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
                 let end = (message.log_term, message.index);
                 let voter = self.other_voters().find(|voter| voter.raw() == message.from);
-                if let (Some(first), Some(voter)) = (&mut self.first_election, voter) {
-                    first.log_ends.insert(voter, end);
+                // A learner also reports the end of its log, but without a commit index.
+                let is_unknown_candidate = voter.is_none() && message.commit > 0 && end > self.log_end();
+                if let Some(first) = &mut self.first_election {
+                    first.log_ends.extend(voter.map(|voter| (voter, end)));
+                    first.has_unknown_candidate |= is_unknown_candidate;
                 }
                 self.may_support(end)
             }
@@ -169,7 +180,7 @@ impl Group {
 
     /// Whether a candidate with this log has every entry that may have been committed.
     fn may_support(&self, candidate: LogEnd) -> bool {
-        let Some(FirstElection { risk, log_ends, is_wait_over }) = &self.first_election else { return true };
+        let Some(FirstElection { risk, log_ends, is_wait_over, .. }) = &self.first_election else { return true };
         let is_unverified = |voter: &MemberId| !log_ends.contains_key(voter);
         let has_heard_enough = match risk {
             StartRisk::Restart => !self.other_voters().any(|voter| is_unverified(&voter)),

@@ -1,5 +1,5 @@
 //! Messages of several classes over one stream. A message is cut into fragments of at most 256 KiB, and before each fragment it
-//! is decided anew whose turn it is: so a heartbeat waits for one fragment at most, however much of other things is to be
+//! is decided again which class sends. A heartbeat therefore waits for one fragment at most, however much of other things is to be
 //! sent. Messages of one class stay in order.
 //!
 //! | bytes | field of a fragment |

@@ -32,7 +32,7 @@ const MAGIC: [u8; 8] = *b"WRNMQLNK";
 const CLI_MAGIC: [u8; 8] = *b"WRNMQCTL";
 /// Longest name of a node.
 const MAX_NAME_BYTES: usize = 255;
-/// Longest message of a handshake: nobody is known yet, so nobody gets more memory than this.
+/// The longest handshake message. It bounds the memory of an unauthenticated peer.
 const MAX_HANDSHAKE_BYTES: usize = 512;
 /// The oldest encoding that this release speaks.
 const OLDEST_VERSION: u16 = 1;
@@ -41,7 +41,7 @@ const HELLO: u8 = 1;
 const PROOF: u8 = 2;
 const REFUSED: u8 = 3;
 
-/// What all nodes of a cluster know, and nobody else.
+/// The shared secret of a cluster.
 #[derive(Clone)]
 pub struct Secret {
     key: Vec<u8>,
@@ -368,7 +368,7 @@ mod tests {
 
     type Outcome = Result<Option<Established>, HandshakeError>;
 
-    /// Both sides talk, in pieces of `piece` bytes, until nobody has anything to say.
+    /// Exchanges all output of both sides, in pieces of `piece` bytes.
     fn talk(connector: &mut Handshake, listener: &mut Handshake, piece: usize) -> (Outcome, Outcome) {
         let (mut a, mut b) = (Ok(None), Ok(None));
         loop {

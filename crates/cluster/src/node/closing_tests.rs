@@ -164,3 +164,47 @@ fn only_the_snapshot_of_a_standby_is_abandoned_for_compaction() {
     leader.abandon_standby_snapshot(GROUP, offered.next());
     assert!(leader.transfers.offers.is_empty());
 }
+
+#[test]
+fn restarted_members_that_have_missed_a_move_elect_no_leader() {
+    let placed =
+        |hosts: [usize; 3]| AssignedReplicas { possible: hosts.map(member).into(), settled: hosts.map(member).into() };
+    for (assigned, is_current) in
+        [(placed([0, 1, 2]), true), (placed([0, 1, 3]), false), (AssignedReplicas::default(), false)]
+    {
+        let mut cluster = Cluster::new();
+        for (host, node) in cluster.nodes.iter_mut().enumerate() {
+            *node = Node::open(member(host), Config::default(), node.log.clone(), &[start(None)], cluster.now).unwrap();
+            (0..3).filter(|peer| *peer != host).for_each(|peer| node.link_up(member(peer), cluster.now));
+            node.set_assigned_replicas(GROUP, Some(assigned.clone()));
+        }
+        (0..3).for_each(|_| cluster.run());
+        assert_eq!(cluster.nodes.iter().any(|node| node.view(GROUP).unwrap().leading), is_current, "{assigned:?}");
+    }
+}
+
+#[test]
+fn silent_links_are_no_majority() {
+    let mut cluster = Cluster::new();
+    assert!(!cluster.nodes[0].is_cut_off(GROUP));
+    cluster.nodes[0].tick(cluster.now + Duration::from_secs(2));
+    assert!(cluster.nodes[0].is_cut_off(GROUP));
+}
+
+#[test]
+fn the_wait_for_former_voters_can_time_out_beside_a_newer_candidate() {
+    let mut cluster = Cluster::new();
+    let (node, now) = (&mut cluster.nodes[1], cluster.now);
+    *node = Node::open(member(1), Config::default(), node.log.clone(), &[start(None)], now).unwrap();
+    node.await_voters(Some(StartRisk::Restart));
+    let GroupView { term: Term(term), last: Index(last), .. } = node.view(GROUP).unwrap();
+    // The first request is only a learner's report.
+    for commit in [0, last + 2] {
+        let mut request = Message::default();
+        request.set_msg_type(MessageType::MsgRequestPreVote);
+        (request.from, request.to, request.term) = (member(3).raw(), member(1).raw(), term + 1);
+        (request.log_term, request.index, request.commit) = (term, last + 2, commit);
+        node.with_group(GROUP, |group, out| group.receive(request, now, out));
+        assert_eq!(node.awaited_voters().unwrap().has_majority, commit > 0);
+    }
+}

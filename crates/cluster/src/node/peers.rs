@@ -1,4 +1,4 @@
-//! The other nodes, as far as links go: who is there, how it is, and what is gathered for it in this turn.
+//! The link state and the status of each peer, and the messages that this turn has batched for it.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -1,7 +1,7 @@
 //! What nodes say to each other, as bytes. Numbers are little-endian. `docs/formats.md` has the tables.
 //!
 //! A message lies in one frame of the link ([`crate::link`]), which knows its length, who sent it and which version of this
-//! encoding was agreed on. Decoding checks every count and length against what is there, copies no payload (they are slices
+//! encoding was agreed on. Decoding checks every count and length against the input, copies no payload (they are slices
 //! of the frame's buffer), and builds nothing that a frame could not contain. What a message *means* is checked by its
 //! receiver; a raft message by the group, before raft sees it.
 
@@ -32,7 +32,7 @@ pub const MAX_BATCH: usize = 4096;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Class {
-    /// Votes, heartbeats, acknowledgements: small, and somebody's patience ends without them.
+    /// Votes, heartbeats, acknowledgements: they are small, and their delay causes timeouts.
     Control = 0,
     /// Entries.
     Append = 1,

@@ -176,7 +176,10 @@ impl Membership {
         };
         let available = || {
             let is_available = |shard| map.founders(shard).is_empty() && self.has_quorum(shard_group(shard));
-            select(&is_available).unwrap_or_else(|| table.shard_ids().collect())
+            // A shard can lack a leader although its assumed voters are running. A node that has just started does not know all leaders.
+            let is_led =
+                |shard| self.peers.had_time_to_connect() && self.groups.leader(shard).is_some() && is_available(shard);
+            select(&is_led).or_else(|| select(&is_available)).unwrap_or_else(|| table.shard_ids().collect())
         };
         let leads = |shard| self.groups.status(shard).is_some_and(|view| view.leading);
         table.assign_queue(self.peers.now(), || match locator.unwrap_or(default) {

@@ -76,3 +76,20 @@ impl ShardMap {
         Some(record.next.iter().chain(standbys).copied().collect())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn the_receiver_of_a_move_is_not_assumed_to_vote() {
+        let members: Vec<MemberId> = (1..=4).filter_map(MemberId::from_raw).collect();
+        let (replicas, next) = (members[..3].to_vec(), members[1..].to_vec());
+        let record = ShardRecord { replicas: replicas.clone(), target: next.clone(), next, ..ShardRecord::default() };
+        let rules = Rules { shards: [(shard_group(ShardId(0)), record)].into(), ..Rules::default() };
+        let map = ShardMap { assignments: rules.assign(1, &members, &BTreeSet::new()), members, rules };
+        assert_eq!(map.assigned_voters(ShardId(0)).voters, replicas);
+    }
+}
