@@ -126,12 +126,12 @@ impl Broker {
         Ok(())
     }
 
-    /// Whether a group would lose its majority if the leaving nodes stopped. A single remaining node has none from `stop_app` on.
+    /// Whether a group would lose its majority if the leaving nodes stopped. A two-node cluster has none from `stop_app` on.
     fn keeps_majority_of_shard(&self) -> bool {
         let (peers, membership) = (self.node.peers(), self.node.membership());
         let (members, connected) = (peers.members(), peers.connected());
         let mut available = self.node.groups().ids().filter(|group| membership.has_quorum(*group));
-        members.len() > 1
+        (members.len() > 1 || connected.iter().any(|other| !members.contains(other)))
             && available.any(|group| {
                 let configuration = membership.configuration(group);
                 configuration.contains(peers.me())

@@ -147,3 +147,18 @@ fn a_queue_does_not_expire_while_its_node_waits_for_clients_to_close() {
     client.has_ready("q", 1);
     client.has_ready("q-polled", 0);
 }
+
+#[test]
+fn a_queue_gets_its_whole_expiry_after_maintenance_mode() {
+    let node = Node::start();
+    node.ctl_ok(&["set_policy", "unused", "^q$", r#"{"expires":8000}"#]);
+    let mut client = Wire::open(&node);
+    client.call(queue_declare("q").with(|m| m.durable = true));
+    client.close();
+    // Nothing may happen when the expiry has passed since the declaration.
+    for (command, seconds) in [("drain", 6), ("revive", 3)] {
+        node.ctl_ok(&[command]);
+        std::thread::sleep(std::time::Duration::from_secs(seconds));
+    }
+    Wire::open(&node).has_ready("q", 0);
+}

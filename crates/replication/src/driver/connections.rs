@@ -103,6 +103,8 @@ impl Driver {
         while let Some(address) = self.membership.neighbours().remove(&name) {
             let is_connected = self.peers.list().iter().any(|peer| *peer.name == *name && peer.is_up);
             let mut is_foreign = false;
+            // A provisional node also refuses a claim from before the end of a recovery.
+            let was_recovering = self.membership.formation().is_recovering();
             if !is_connected {
                 match timeout(self.peers.timeouts().scale(HANDSHAKE_TIMEOUT), credentials.connect(&address)).await {
                     Ok(Ok(socket)) => {
@@ -120,6 +122,9 @@ impl Driver {
                     }
                     _ => {}
                 }
+            }
+            if is_foreign && !was_recovering {
+                self.membership.stop_awaiting_replacement(&name);
             }
             match is_foreign {
                 true => _ = self.foreign_nodes.lock().insert(name.clone()),

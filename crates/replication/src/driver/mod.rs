@@ -91,7 +91,11 @@ impl Driver {
             if groups.tick(STATUS_INTERVAL).await {
                 membership.restart_guard().poll_voter_wait(membership.formation());
                 groups.update_term_starts();
-                peers.expire_dead_nodes(self.is_cut_off(), |member| {
+                let is_cut_off = self.is_cut_off();
+                if is_cut_off || groups.is_draining(peers.me()) || groups.is_leaderless(durable::METADATA) {
+                    peers.record_outage();
+                }
+                peers.expire_dead_nodes(is_cut_off, |member| {
                     groups.table().broadcast(|| ShardInput::Leader(LeaderInput::ForwarderLost(member)));
                     groups.metadata().send(MetadataInput::IncarnationEnded);
                 });

@@ -224,6 +224,11 @@ impl Groups {
         self.log.status(group).is_some_and(|status| status.last.0 > 0)
     }
 
+    /// Whether a group is open and knows no leader.
+    pub(crate) fn is_leaderless(&self, group: GroupId) -> bool {
+        self.view(group).is_some_and(|view| view.leader.is_none())
+    }
+
     /// The durations for which groups had no leader.
     pub fn elections(&self) -> LatencyCounts {
         self.elections.read()

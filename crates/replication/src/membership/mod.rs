@@ -13,6 +13,7 @@ pub mod stored_formation;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
 use bytes::Bytes;
 use cluster::formation::Id;
@@ -38,6 +39,9 @@ use crate::wire::{MAX_NODES, NodeMessage};
 
 /// The longest address of a node. The metadata stores it as a short string.
 pub const MAX_ADDRESS_BYTES: usize = 255;
+
+/// A recovered node contacts its former members for this long after its start. It can be a copy that must not attract later nodes.
+const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Why this node must stop, and must not start with its data again.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -163,7 +167,9 @@ impl Membership {
     /// Takes the members from the applied metadata.
     pub fn set_nodes(&self, nodes: &BTreeMap<u64, NodeRecord>) {
         self.peers.set_members(nodes);
-        self.awaited_replacements.write().retain(|name, _| nodes.values().all(|node| node.name != *name));
+        self.awaited_replacements
+            .write()
+            .retain(|name, address| nodes.values().all(|node| node.name != *name && node.address != *address));
         self.members_changed.notify_one();
         self.update_placement();
     }
@@ -193,7 +199,9 @@ impl Membership {
         } else {
             nodes.values().map(|node| (node.name.clone(), node.address.clone())).collect()
         };
-        neighbours.extend(self.awaited_replacements.read().clone());
+        if self.peers.now() < REPLACEMENT_TIMEOUT {
+            neighbours.extend(self.awaited_replacements.read().clone());
+        }
         neighbours.retain(|_, address| !address.is_empty());
         // A configured address overrides the one that a node announces.
         let configured = self.peers.settings().peers.iter();
@@ -342,6 +350,11 @@ impl Membership {
         found.expect("the sender lives as long as the membership")
     }
 
+    /// Stops contacting a former member whose address has a node of another cluster.
+    pub(crate) fn stop_awaiting_replacement(&self, name: &str) {
+        self.awaited_replacements.write().remove(name);
+    }
+
     /// Sets the names of the members that recoveries have removed.
     pub fn set_former_members(&self, names: BTreeSet<String>) {
         *self.former_members.write() = names;
@@ -351,7 +364,8 @@ impl Membership {
     ///
     /// # Errors
     /// The record cannot be written. The next start repeats the recovery.
-    pub fn end_recovery(&self, former_neighbours: BTreeMap<Box<str>, Box<str>>) -> Result<(), StorageError> {
+    pub fn end_recovery(&self, mut former_neighbours: BTreeMap<Box<str>, Box<str>>) -> Result<(), StorageError> {
+        former_neighbours.retain(|_, address| **address != self.peers.settings().address);
         *self.awaited_replacements.write() = former_neighbours;
         self.members_changed.notify_one();
         self.formation.end_recovery()?;

@@ -102,6 +102,8 @@ pub struct Peers {
     room_bytes: AtomicU64,
     /// When this node last was not connected to a majority of the metadata voters. It starts without one.
     cut_off_at: Mutex<Duration>,
+    /// See [`Self::record_outage`].
+    outage_at: Mutex<Duration>,
     requests: Requests,
     /// The next unused number for a forwarding session.
     next_session: AtomicU64,
@@ -143,6 +145,7 @@ impl Peers {
             admission_level: AtomicU8::new(0),
             room_bytes: AtomicU64::new(u64::MAX),
             cut_off_at: Mutex::default(),
+            outage_at: Mutex::default(),
             requests: Requests::new(admin_requests),
             next_session: AtomicU64::new(1),
             pauses: PauseDetector::new(SHORT_PAUSE),
@@ -466,10 +469,15 @@ impl Peers {
         self.now() > *self.cut_off_at.lock() + self.timeouts().node_dead(false)
     }
 
-    /// For how long this node has been neither paused nor cut off from the majority.
+    /// Records that clients cannot use this node now: it is cut off or drained, or the metadata has no leader.
+    pub(crate) fn record_outage(&self) {
+        *self.outage_at.lock() = self.now();
+    }
+
+    /// For how long this node has had neither a pause nor an outage.
     pub fn available_for(&self) -> Duration {
         let now = self.now();
-        now.saturating_sub(self.long_pauses.resumed_at(now).max(*self.cut_off_at.lock()))
+        now.saturating_sub(self.long_pauses.resumed_at(now).max(*self.outage_at.lock()))
     }
 
     /// Takes the links that a node reports.

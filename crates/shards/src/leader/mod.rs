@@ -74,7 +74,7 @@ pub(crate) trait Environment: SettingsSource + Transport {
     fn may_have_clients(&self, node: MemberId) -> bool;
     /// Whether this node lacks a majority of the cluster, or has only just regained it.
     fn may_be_cut_off(&self) -> bool;
-    /// For how long this node has been neither paused nor cut off from the majority.
+    /// For how long this node has been able to serve clients without interruption.
     fn available_for_ms(&self) -> u64;
     /// Whether a node is stopping gracefully, or is in maintenance mode. `None` stands for this node.
     fn is_draining(&self, node: Option<MemberId>) -> bool;
