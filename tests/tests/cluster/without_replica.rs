@@ -259,6 +259,7 @@ fn a_stream_consumer_survives_moves_and_the_failure_of_its_source() {
 
     // Every shard moves to the empty node when another one is shrunk.
     cluster.start_missing();
+    cluster.node(0).ctl_ok(&["await_online_nodes", "4", "-t", "30"]);
     cluster.node(0).ctl_ok(&["grow", "d", "all"]);
     cluster.node(0).ctl_ok(&["shrink", "a"]);
     await_placement(&cluster, |shard| has_name(&shard["replicas"], "d"));

@@ -176,6 +176,7 @@ impl Driver {
                 if accepts_any && ![own, [0; 16]].contains(&established.cluster) =>
             {
                 let node = established.node;
+                self.forget_if_unverified(MemberId::of(node));
                 let former = FormerCluster::of_caller(&mut reader, established, &local).await;
                 if !former.is_some_and(|former| is_looking && self.membership.offer_former_cluster(former)) {
                     tracing::warn!(%peer, error = %HandshakeError::OtherCluster, "inter-node handshake failed");
@@ -240,7 +241,10 @@ impl Driver {
         let initiator = if role == Role::Connector { self.peers.node_id() } else { established.node };
         let link = Link::new(initiator, writer);
         let socket_guard = CloseOnDrop(Arc::clone(&link));
-        let is_first_contact = self.peers.known_levels().iter().all(|(known, _)| *known != member.raw());
+        let has_level = || self.peers.known_levels().iter().any(|(known, _)| *known == member.raw());
+        if !has_level() {
+            self.unverified_nodes.lock().insert(member);
+        }
         if !self.link_up(&link, &established) {
             return false;
         }
@@ -259,11 +263,21 @@ impl Driver {
         self.link_down(&link, &established, closed_by_peer);
         // A dismissal can make a node without data join the peer's cluster.
         let is_foreign = is_other_cluster && self.membership.is_in_same_cluster(member) != Some(true);
-        if is_foreign && is_first_contact {
-            // Its status preceded its cluster ID. A node that has met a peer would no longer count as provisional.
+        if is_foreign {
+            self.forget_if_unverified(member);
+        } else if !has_level() && self.peers.link(member).is_none() {
+            // It was a probe.
+            self.unverified_nodes.lock().remove(&member);
+        }
+        is_foreign
+    }
+
+    /// Forgets a node of another cluster whose status preceded its cluster ID, possibly on an earlier link. A node that has met a peer would no
+    /// longer count as provisional.
+    fn forget_if_unverified(&self, member: MemberId) {
+        if self.unverified_nodes.lock().remove(&member) {
             self.peers.forget_level(member);
             self.membership.restart_guard().forget_history(member);
         }
-        is_foreign
     }
 }

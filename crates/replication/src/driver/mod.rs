@@ -41,6 +41,8 @@ pub struct Driver {
     link_changes: Mutex<()>,
     /// The neighbours whose last handshake failed because of a different cluster ID or secret.
     foreign_nodes: Mutex<BTreeSet<Box<str>>>,
+    /// The nodes that this node has first met in this run, and that have not announced its cluster.
+    unverified_nodes: Mutex<BTreeSet<MemberId>>,
     /// The resource alarms in this node's status. The caller of [`Self::set_alarms`] defines the bits.
     alarms: AtomicU8,
     /// The free disk space in this node's status.
@@ -65,6 +67,7 @@ impl Driver {
             direct_replies,
             link_changes: Mutex::default(),
             foreign_nodes: Mutex::default(),
+            unverified_nodes: Mutex::default(),
             alarms: AtomicU8::new(0),
             free_bytes: AtomicU64::new(u64::MAX),
         }

@@ -150,7 +150,10 @@ impl Receiver {
             if is_same_cluster.is_none() {
                 *is_same_cluster = driver.membership.is_in_same_cluster(from);
                 match *is_same_cluster {
-                    Some(true) => _ = driver.foreign_nodes.lock().remove(peer.name.as_str()),
+                    Some(true) => {
+                        driver.foreign_nodes.lock().remove(peer.name.as_str());
+                        driver.unverified_nodes.lock().remove(&from);
+                    }
                     Some(false) => {
                         if let Ok(PeerMessage::User(body)) = cluster::wire::decode(&bytes, from, driver.peers.me())
                             && matches!(NodeMessage::decode(&body), Ok(NodeMessage::Forgotten))
