@@ -80,6 +80,13 @@ impl SettingsSource for NodeEnvironment<'_> {
         self.context.queue_settings(queue)
     }
 
+    fn available_for_ms(&self) -> u64 {
+        if self.is_draining(None) {
+            return 0;
+        }
+        u64::try_from(self.context.peers().available_for().as_millis()).unwrap_or(u64::MAX)
+    }
+
     fn has_metadata_lease(&self, check: &mut LeaseCheck) -> bool {
         check.is_current(self.context.metadata())
     }
@@ -136,10 +143,6 @@ impl Environment for NodeEnvironment<'_> {
 
     fn may_be_cut_off(&self) -> bool {
         !self.context.peers().had_time_to_connect()
-    }
-
-    fn available_for_ms(&self) -> u64 {
-        u64::try_from(self.context.peers().available_for().as_millis()).unwrap_or(u64::MAX)
     }
 
     fn is_draining(&self, node: Option<MemberId>) -> bool {

@@ -17,6 +17,8 @@ pub(crate) trait SettingsSource {
     fn queue_settings(&self, queue: QueueId) -> Option<Settings>;
     /// See [`LeaseCheck::is_current`].
     fn has_metadata_lease(&self, check: &mut LeaseCheck) -> bool;
+    /// For how long this node has been able to serve clients without interruption.
+    fn available_for_ms(&self) -> u64;
 }
 
 /// Decides for each turn of a shard whether it may serve clients.
@@ -25,7 +27,7 @@ pub(crate) struct SettingsGate {
     /// A queue has had a TTL, a length limit, an expiry or a message with its own TTL, so any turn can remove messages.
     is_always_required: bool,
     /// A queue has had an expiry.
-    pub(crate) has_expiry: bool,
+    has_expiry: bool,
     /// A queue has had a delivery limit.
     pub(crate) has_delivery_limit: bool,
     /// A queue has been set to deliver before the sync.
@@ -68,6 +70,9 @@ impl SettingsGate {
         self.apply_changes(source, shard);
         if was_closed || self.is_always_required {
             self.require(source, shard);
+        }
+        if self.has_expiry {
+            shard.set_available_for(source.available_for_ms());
         }
     }
 

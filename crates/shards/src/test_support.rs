@@ -104,6 +104,10 @@ impl SettingsSource for &FakeNode {
         (self.declared_queue.get() == Some(queue)).then(durable::follower_settings)
     }
 
+    fn available_for_ms(&self) -> u64 {
+        u64::MAX
+    }
+
     fn has_metadata_lease(&self, _: &mut LeaseCheck) -> bool {
         true
     }
@@ -152,10 +156,6 @@ impl Environment for &FakeNode {
 
     fn may_be_cut_off(&self) -> bool {
         self.is_cut_off.get()
-    }
-
-    fn available_for_ms(&self) -> u64 {
-        u64::MAX
     }
 
     fn is_draining(&self, _: Option<MemberId>) -> bool {

@@ -74,8 +74,6 @@ pub(crate) trait Environment: SettingsSource + Transport {
     fn may_have_clients(&self, node: MemberId) -> bool;
     /// Whether this node lacks a majority of the cluster, or has only just regained it.
     fn may_be_cut_off(&self) -> bool;
-    /// For how long this node has been able to serve clients without interruption.
-    fn available_for_ms(&self) -> u64;
     /// Whether a node is stopping gracefully, or is in maintenance mode. `None` stands for this node.
     fn is_draining(&self, node: Option<MemberId>) -> bool;
     /// Whether the metadata has a record of this queue.
@@ -247,9 +245,6 @@ impl Leader {
     /// Applies the policies that have changed, and checks the metadata lease if the shard needs it.
     pub(crate) fn begin_turn(&mut self, cx: &mut Context<'_, impl Environment>) {
         self.settings.begin_turn(&cx.env, cx.queues);
-        if self.settings.has_expiry {
-            cx.queues.set_available_for(if cx.env.is_draining(None) { 0 } else { cx.env.available_for_ms() });
-        }
     }
 
     /// Serves the waiting batches, delivers, and closes the entry if it is due. [`Self::propose`] must follow.
