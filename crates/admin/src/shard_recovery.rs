@@ -48,6 +48,8 @@ struct ReplicaEnd {
     written_ms: Option<u64>,
     /// The voters and the outgoing voters of its configuration.
     voters: [Vec<u64>; 2],
+    /// All members of its configuration. Earlier releases do not report them.
+    members: Option<Vec<u64>>,
 }
 
 impl Admin {
@@ -131,7 +133,9 @@ impl Admin {
             let is_running = |node: &&MemberId| **node == me || running.iter().any(|(member, _)| member == *node);
             let is_current = |(_, end): &(MemberId, ReplicaEnd)| {
                 let is_listed = |voter: &u64| record.replicas.iter().chain(&record.next).any(|it| it.raw() == *voter);
+                let mut settled = record.replicas.iter().filter(|node| record.next.contains(node));
                 end.voters[0].iter().all(is_listed)
+                    && end.members.as_ref().is_none_or(|members| settled.all(|node| members.contains(&node.raw())))
             };
             best.is_some_and(is_current)
                 || record.replicas.iter().filter(is_running).count() * 2 > record.replicas.len()
@@ -151,6 +155,7 @@ impl Admin {
         let group = shard_group(shard);
         let view = self.node.groups().view(group).filter(|view| !view.configuration.is_empty());
         let end = view.zip(log.status(group)).map(|(view, status)| ReplicaEnd {
+            members: Some(view.configuration.members().iter().map(|it| it.raw()).collect()),
             voters: [view.configuration.voters, view.configuration.outgoing]
                 .map(|it| it.iter().map(|it| it.raw()).collect()),
             term: log.term(group, status.last).unwrap_or(status.compacted.1).0,
