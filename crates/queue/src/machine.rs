@@ -39,7 +39,7 @@ pub struct Journal {
     pub used_until_ms: Option<u64>,
     /// The new range of messages that may be delivered.
     pub reserved: Option<Reserved>,
-    /// A message group waits for one of the removals. This flag is not logged.
+    /// A message group waits for one of the removals, or a restore for its delivery counts. This flag is not logged.
     pub is_awaited: bool,
 }
 
@@ -193,7 +193,7 @@ impl Machine {
         if journal.removed.runs().len() > SORT_REMOVALS_ABOVE {
             journal.removed = journal.removed.sorted();
         }
-        journal.is_awaited = self.groups().is_some_and(|groups| groups.awaits(&journal.removed));
+        journal.is_awaited |= self.groups().is_some_and(|groups| groups.awaits(&journal.removed));
         *journal
     }
 

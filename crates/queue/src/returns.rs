@@ -264,6 +264,8 @@ impl Machine {
         }
         let logged = |count| Return { failed: count < attempts.failed, until_ms: 0, sequences: sequences.clone() };
         self.journal.returned.extend((0..acquired).filter(|_| sequences.count() > 0).map(logged));
+        // The restore can report success before the usual delay of settlements has passed.
+        self.journal.is_awaited |= !self.journal.returned.is_empty();
     }
 
     /// How often a message was returned. A delivery that an earlier leader may have made counts as one failure.
