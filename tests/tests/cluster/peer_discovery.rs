@@ -436,7 +436,11 @@ fn a_single_node_does_not_give_way_to_a_recovered_cluster_that_only_lists_it() {
     single.ctl_ok(&["add_user", "app", "secret"]);
     single.kill();
     let starting = [0, 2].map(|number| Starting::begin(listed(directory.path(), &addresses, number)));
-    drop(starting.map(|node| node.end().expect("it starts")));
+    let nodes = starting.map(|node| node.end().expect("it starts"));
+    // A sole voter needs no recovery.
+    eventually("both nodes vote", || nodes[0].ctl_ok(&["cluster_status"]).matches("has all data").count() == 2);
+    nodes[0].ctl_ok(&["add_vhost", "after-the-promotion"]);
+    drop(nodes);
     let mut recover = Command::new(warrenmq_tests::node::binary());
     recover.args(["recover", "--yes", "--data-dir"]).arg(directory.path().join("n0"));
     let output = recover.env("RABBITMQ_ERLANG_COOKIE", COOKIE).output().expect("the binary runs");

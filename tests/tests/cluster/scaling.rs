@@ -315,7 +315,8 @@ fn a_shard_is_recovered_while_its_former_leader_and_a_non_voting_replica_run() {
     eventually("the votes and the leaders are spread", || {
         all = await_placement(cluster.node(0), "abcd", 4);
         let leads = |node| all.iter().filter(|it| leader_of(it) == Some(node)).count();
-        (0..4).all(|node| all.iter().filter(|it| non_voter(it) == node).count() == 3 && leads(node) == 3)
+        all.iter().all(|shard| voters(shard).len() == 3)
+            && (0..4).all(|node| all.iter().filter(|it| non_voter(it) == node).count() == 3 && leads(node) == 3)
     });
     // The first shard has the voters of the metadata, which must keep its majority.
     let spare = non_voter(&all[0]);
