@@ -153,16 +153,16 @@ fn a_single_node_keeps_its_messages_through_transient_read_errors() {
     c.call(consume("queue", "tag"));
     eventually("the queue waits", || node.log().contains("temporarily unreadable"));
     let mut reader = Wire::open(&node);
-    reader.call(qos(100));
+    reader.call(qos(u16::MAX));
     reader.call(consume("stream", "tag").with(|m| m.arguments = table([("x-stream-offset", text("first"))])));
-    eventually("the stream consumer stops", || node.log().contains("cannot read a stream"));
+    eventually("the stream consumer waits", || node.log().contains("cannot read a stream"));
     node.ctl_fails(&["scrub"]);
     let problems = node.ctl_ok(&["problems"]);
     assert!(segments.iter().all(|(path, _)| problems.contains(&*path.to_string_lossy())), "{problems}");
 
     faults.clear_bad_blocks();
     (0..COUNT).for_each(|number| assert!(c.delivery().text() == body(number), "message {number}"));
-    assert_has_all(&node, "stream", COUNT);
+    (0..COUNT).for_each(|number| assert!(reader.delivery().text() == body(number), "offset {number}"));
     eventually("the findings are removed", || node.ctl(&["scrub"]).status.success());
 }
 

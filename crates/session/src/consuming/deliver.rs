@@ -230,12 +230,9 @@ impl Consuming {
     pub(crate) fn stream_was_read(&mut self, cx: &mut Context, read: ReadAhead) {
         let ReadAhead { consumer, position, chunks, end } = read;
         let Some(stream) = self.consumers.get_mut(&consumer).and_then(|it| it.stream.as_mut()) else { return };
-        stream.add_chunks(position, chunks);
-        match end {
-            // The next read fails in the same way, and the consumer then changes to another replica.
-            Ok(()) | Err(ReadError::Deleted) => self.read_stream(cx, consumer),
-            Err(error) => self.cancel_reader(cx, consumer, &error),
-        }
+        // After a deletion, the next read fails in the same way, and the consumer then changes to another replica.
+        stream.add_chunks(position, chunks, end.err().filter(|error| !matches!(error, ReadError::Deleted)));
+        self.read_stream(cx, consumer);
     }
 
     /// Cancels a consumer whose stream is unreadable. The client may try again on this or another node.

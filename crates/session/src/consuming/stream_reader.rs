@@ -37,6 +37,8 @@ const UNRESERVED_BYTES: usize = 8 * 1024;
 const INLINE_SCAN_BYTES: u64 = 8 * 1024;
 /// A finished read returns its permit after this time at the latest, so that a stalled connection does not stop the reads of others.
 pub(super) const PERMIT_TIMEOUT: Duration = Duration::from_millis(250);
+/// The delay before a failed disk read is repeated.
+const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// How many more messages the client accepts.
 #[derive(Debug)]
@@ -90,6 +92,10 @@ pub(super) struct StreamReader {
     scan_permits: Option<Arc<Semaphore>>,
     /// Dropping it returns the permit of the last background read, or cancels a read that still waits for one.
     read_guard: Option<oneshot::Sender<()>>,
+    /// The error that ended the last background read. It takes effect when the chunks before it are delivered.
+    read_error: Option<ReadError>,
+    /// The offset of the last read error that was logged.
+    unreadable_offset: Option<u64>,
     /// Covers the buffers that the consumer had when it last began to wait.
     reservation: Option<Reservation>,
     /// Copies of messages from freed chunks, with their offsets. They follow `next`, and precede `batch`, `chunk` and `ahead`.
@@ -202,6 +208,8 @@ impl StreamReader {
             read_permits: Arc::clone(cx.node.alarms().stream_reads()),
             scan_permits: has_filter.then(|| Arc::clone(cx.node.alarms().stream_scans())),
             read_guard: None,
+            read_error: None,
+            unreadable_offset: None,
             reservation: None,
             copies: VecDeque::new(),
             ahead: VecDeque::new(),
@@ -296,8 +304,8 @@ impl StreamReader {
         }
     }
 
-    pub(super) fn add_chunks(&mut self, position: ReadPosition, chunks: Vec<(u64, Bytes)>) {
-        self.position = Some(position);
+    pub(super) fn add_chunks(&mut self, position: ReadPosition, chunks: Vec<(u64, Bytes)>, error: Option<ReadError>) {
+        (self.position, self.read_error) = (Some(position), error);
         self.ahead_bytes += chunks.iter().map(|(_, data)| data.len()).sum::<usize>();
         self.ahead.extend(chunks);
     }
@@ -367,7 +375,7 @@ impl StreamReader {
             if !is_local {
                 self.read_remotely(offset);
             }
-            (self.first_offset, self.next_offset) = (offset, offset);
+            (self.first_offset, self.next_offset, self.read_error) = (offset, offset, None);
         }
         (self.copies, self.batch, self.chunk, self.ahead, self.ahead_bytes, self.reservation) = Default::default();
     }
@@ -489,14 +497,39 @@ impl StreamReader {
 
     /// Reads the next chunk into `ahead`. Returns `false` if there is none yet.
     fn read_chunk(&mut self) -> Result<bool, ReadError> {
+        if let Some(error) = self.read_error.take() {
+            return self.retry_later(error);
+        }
         match self.position {
             None => Ok(false),
             Some(ReadPosition::Remote { offset, is_at_end }) => {
                 self.read_remote_chunks(offset, is_at_end);
                 Ok(false)
             }
-            Some(ReadPosition::Local(_)) => self.read_local_chunk(),
+            Some(ReadPosition::Local(_)) => self.read_local_chunk().or_else(|error| self.retry_later(error)),
         }
+    }
+
+    /// Repeats a failed disk read after a delay, and returns any other error. All buffers are empty.
+    fn retry_later(&mut self, error: ReadError) -> Result<bool, ReadError> {
+        let may_be_transient = matches!(&error, ReadError::Io(error) if error.kind() != io::ErrorKind::NotFound);
+        if !may_be_transient || !matches!(self.position, Some(ReadPosition::Local(_))) {
+            return Err(error);
+        }
+        let offset = self.next_offset.max(self.first_offset);
+        if self.unreadable_offset.replace(offset) != Some(offset) {
+            tracing::error!(stream = &*self.name, %error, "cannot read a stream; retrying");
+        }
+        // The reader can have passed the chunk whose data is unreadable.
+        self.free_buffers(Some(offset));
+        if let Some(position) = self.position.take() {
+            let signal = Arc::clone(&self.signal);
+            tokio::spawn(async move {
+                tokio::time::sleep(READ_RETRY_DELAY).await;
+                signal.send_read(position, Vec::new(), Ok(()));
+            });
+        }
+        Ok(false)
     }
 
     /// Starts the next read of a remote stream, or waits for new messages. An event follows.
