@@ -4,7 +4,7 @@
 //! committed entries. Raft would overwrite them, or acknowledge them as if they were the leader's. This member stops instead, and keeps its log.
 //!
 //! The commit index is written lazily, so after a crash the last entries may be committed without this member knowing it. Normally Raft
-//! protects them. Once a peer is known to be restored ([`Group::distrust_leaders`]), they are treated as committed.
+//! protects them. Once a member is known to be restored ([`Group::distrust_leaders`]), they are treated as committed.
 
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
@@ -12,6 +12,7 @@ use storage::Index;
 
 use super::Group;
 use crate::event::{Fault, SnapshotId};
+use crate::member::MemberId;
 
 /// The first election after a start skips fewer terms than this. Two histories share a term with about the inverse of it as probability.
 const MAX_SKIPPED_TERMS: u64 = 1 << 16;
@@ -25,9 +26,12 @@ pub(super) struct Inherited {
 }
 
 impl Group {
-    /// A peer runs on a restored disk, so its votes prove nothing about the entries that it acknowledged before.
-    pub(crate) fn distrust_leaders(&mut self) {
-        if let Some(inherited) = &mut self.inherited {
+    /// These peers run on restored disks, so their votes prove nothing about the entries that they acknowledged before.
+    pub(crate) fn distrust_leaders(&mut self, restored: &[MemberId]) {
+        // A learner can have been promoted without this member.
+        if restored.iter().any(|peer| self.configuration().contains(*peer))
+            && let Some(inherited) = &mut self.inherited
+        {
             inherited.is_protected = true;
         }
     }

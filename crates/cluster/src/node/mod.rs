@@ -296,9 +296,9 @@ impl Node {
         self.groups.get(&group).map_or(Duration::ZERO, |group| group.lock().lease_until())
     }
 
-    /// A peer runs on a restored disk. From now on a group stops rather than give up entries that an earlier run of this node wrote.
-    pub fn distrust_leaders(&mut self) {
-        self.each_group(|group, _| group.distrust_leaders());
+    /// These peers run on restored disks. From now on, their groups stop rather than give up entries that an earlier run of this node wrote.
+    pub fn distrust_leaders(&mut self, restored: &[MemberId]) {
+        self.each_group(|group, _| group.distrust_leaders(restored));
     }
 
     /// Whether everything that an earlier run of this node wrote is known to be part of the cluster's history.

@@ -382,7 +382,7 @@ fn a_member_stops_if_a_leader_lacks_its_committed_entries() {
 }
 
 #[test]
-fn entries_that_may_be_committed_are_replaced_only_if_no_peer_was_restored() {
+fn entries_that_may_be_committed_are_replaced_only_if_no_member_of_the_group_was_restored() {
     for (is_restored, term) in [(false, 3), (true, 2)] {
         let mut follower = Lied::follower(2);
         let start = GroupStart {
@@ -393,9 +393,7 @@ fn entries_that_may_be_committed_are_replaced_only_if_no_peer_was_restored() {
             force_sole_voter: false,
         };
         follower.node.open_group(&start, follower.now).unwrap();
-        if is_restored {
-            follower.node.distrust_leaders();
-        }
+        follower.node.distrust_leaders(&[MemberId::of([if is_restored { 2 } else { 9 }; 16])]);
         follower.hear_append(3, (2, 2), 2);
         assert_eq!((follower.failed, follower.log.term(GROUP, Index(3))), (is_restored, Some(Term(term))));
     }

@@ -173,7 +173,7 @@ impl QuorumCheck {
             self.add_addresses(response.contacts);
             groups.extend(response.groups);
         }
-        if self.histories.has_restored_peer() {
+        if !self.histories.restored_peers().is_empty() {
             return Err(QuorumError::RestoredPeer);
         }
         let reported = groups.last().and_then(|last| last.checked_sub(SHARD_COUNT_FLAG)).unwrap_or(0);

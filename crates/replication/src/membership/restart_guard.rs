@@ -72,9 +72,7 @@ impl RestartGuard {
             super::move_guard::await_placement(node, starts);
             *voter_wait = Some(VoterWait { risk, majority_since: None, is_logged: false });
             self.watch_superseded(node);
-            if self.histories.has_restored_peer() {
-                node.distrust_leaders();
-            }
+            node.distrust_leaders(&self.histories.restored_peers());
         })
     }
 
@@ -166,14 +164,15 @@ impl RestartGuard {
     pub(crate) fn histories_received(&self, from: MemberId, histories: &[(u64, RunHistory)]) {
         let members = self.peers.members();
         let is_member = |raw| members.iter().any(|member| member.raw() == raw);
-        if let Some(member) = self.histories.receive(from.raw(), histories, is_member) {
+        for member in self.histories.receive(from.raw(), histories, is_member) {
             let peer = self.peers.list().into_iter().find(|peer| peer.member.raw() == member);
             let node = peer.map_or_else(|| member.to_string(), |peer| peer.name);
             tracing::warn!(node, "a peer runs on an older copy of its data directory");
         }
         self.groups.inspect(|node| self.watch_superseded(node));
-        if self.histories.has_restored_peer() {
-            self.groups.with_node(|node, _| node.distrust_leaders());
+        let restored = self.histories.restored_peers();
+        if !restored.is_empty() {
+            self.groups.with_node(|node, _| node.distrust_leaders(&restored));
             if self.groups.inspect(Node::is_history_confirmed) == Some(true) {
                 self.histories.accept_restore();
             }

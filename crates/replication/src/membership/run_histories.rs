@@ -8,7 +8,7 @@
 //! | 8 | number of starts |
 //! | 32 | ids of the last four runs, newest first |
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cluster::MemberId;
 use parking_lot::Mutex;
@@ -34,8 +34,8 @@ struct State {
     previous: Histories,
     /// What each node has announced about itself in this run, and this node's own history once it is stored.
     current: Histories,
-    /// A peer contradicts `previous`. The snapshot is not updated meanwhile, so that a restart detects the same.
-    has_restored_peer: bool,
+    /// The peers that contradict `previous`. The snapshot is not updated while one does, so that a restart detects the same.
+    restored: BTreeSet<u64>,
     is_unsaved: bool,
 }
 
@@ -82,15 +82,15 @@ impl RunHistories {
         self.state.lock().current.iter().take(MAX_NODES).map(|(&member, &history)| (member, history)).collect()
     }
 
-    /// Takes the histories in a status message. Returns the first peer that turns out to be restored.
+    /// Takes the histories in a status message. Returns the peers that newly turn out to be restored.
     pub(crate) fn receive(
         &self,
         sender: u64,
         histories: &[(u64, RunHistory)],
         is_member: impl Fn(u64) -> bool,
-    ) -> Option<u64> {
+    ) -> Vec<u64> {
         let mut state = self.state.lock();
-        let State { previous, current, has_restored_peer, is_unsaved } = &mut *state;
+        let State { previous, current, restored, is_unsaved } = &mut *state;
         if let Some(&(_, history)) = histories.iter().find(|(member, _)| *member == sender) {
             let before = current.insert(sender, history);
             *is_unsaved |= before != Some(history);
@@ -106,8 +106,12 @@ impl RunHistories {
             let known = previous.get(member).filter(|_| *member != self.me);
             known.is_some_and(|known| known.contradicts(history) || *member == sender && history.starts < known.starts)
         };
-        let (restored, _) = histories.iter().find(is_restored)?;
-        (!std::mem::replace(has_restored_peer, true)).then_some(*restored)
+        histories
+            .iter()
+            .filter(is_restored)
+            .map(|(member, _)| *member)
+            .filter(|member| restored.insert(*member))
+            .collect()
     }
 
     /// Deletes what a peer has announced in this run.
@@ -121,21 +125,21 @@ impl RunHistories {
         self.state.lock().previous.keys().any(|member| *member != self.me)
     }
 
-    pub(crate) fn has_restored_peer(&self) -> bool {
-        self.state.lock().has_restored_peer
+    pub(crate) fn restored_peers(&self) -> Vec<MemberId> {
+        self.state.lock().restored.iter().copied().filter_map(MemberId::from_raw).collect()
     }
 
     /// The restore has lost nothing that this node has.
     pub(crate) fn accept_restore(&self) {
         let mut state = self.state.lock();
         state.previous.retain(|&member, _| member == self.me);
-        (state.has_restored_peer, state.is_unsaved) = (false, true);
+        (state.restored, state.is_unsaved) = (BTreeSet::new(), true);
     }
 
     /// Whether [`Self::save`] is due. Resets that.
     pub(crate) fn take_unsaved(&self) -> bool {
         let mut state = self.state.lock();
-        !state.has_restored_peer && std::mem::take(&mut state.is_unsaved)
+        state.restored.is_empty() && std::mem::take(&mut state.is_unsaved)
     }
 
     /// Writes the snapshot. Blocks.
@@ -143,7 +147,7 @@ impl RunHistories {
         let snapshots = self.snapshots.lock();
         let all: Histories = {
             let state = self.state.lock();
-            if state.has_restored_peer {
+            if !state.restored.is_empty() {
                 return;
             }
             state.previous.iter().chain(&state.current).map(|(&member, &history)| (member, history)).collect()
