@@ -49,6 +49,8 @@ impl FeatureLevel {
     pub const RECREATED_QUEUES: Self = Self(14);
     /// The sender's links in its status message. Lower levels ignore them.
     pub const LINK_REPORTS: Self = Self(15);
+    /// The mark of an MQTT session that lacks subscriptions after a merge.
+    pub const INCOMPLETE_SESSIONS: Self = Self(16);
     /// The level of this build.
-    pub const CURRENT: Self = Self::LINK_REPORTS;
+    pub const CURRENT: Self = Self::INCOMPLETE_SESSIONS;
 }

@@ -235,6 +235,31 @@ fn an_mqtt_session_is_handed_over_only_with_its_subscriptions() {
 }
 
 #[test]
+fn an_mqtt_client_with_a_session_on_both_sides_of_a_handover_subscribes_again() {
+    let (_directory, [mut a, mut b, mut c]) = joined_nodes(true);
+    let filters = [("own", "new"), ("shared", "$share/group/new"), ("same", "old")];
+    for (id, _) in filters {
+        Connect::persistent(id).to(&a).subscribed("old", 1).subscribed("status", 0).disconnect();
+    }
+    Connect::clean("publisher").to(&a).publish(&Publish::new("old", "kept", 1));
+    [&mut a, &mut b, &mut c].into_iter().for_each(Node::kill);
+    fs::remove_dir_all(c.data_dir()).expect("the data directory exists");
+    let c = Node::start_as(c.setup().clone());
+    for (id, filter) in filters {
+        Connect::persistent(id).to(&c).subscribed(filter, 1).disconnect();
+    }
+    let returning = [&a, &b].map(|node| Starting::begin(node.setup().clone()));
+    let [a, _b] = returning.map(|node| node.end().unwrap_or_else(|refusal| panic!("{}", refusal.reason())));
+    eventually("the handover is complete", || c.log().contains("handed over the definitions and messages"));
+    for (id, filter) in filters {
+        let mut client = Connect::persistent(id).to(&a);
+        assert_eq!((client.session_present, client.receive().text()), (id == "same", "old kept".to_owned()), "{id}");
+        client.subscribed(filter, 1).disconnect();
+        assert!(Connect::persistent(id).to(&a).session_present, "{id}");
+    }
+}
+
+#[test]
 fn a_handover_keeps_its_backup_if_a_policy_of_the_same_name_lacks_the_dead_letter_route() {
     let (_directory, [mut a, mut b, mut c]) = joined_nodes(true);
     a.ctl_ok(&["set_policy", "all", ".*", r#"{"max-length":1000}"#]);

@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use backup::QueueKind;
 use backup::definitions::{MQTT_SESSIONS, items, reconcile};
 use backup::protocol::{IfExists, Report, RestorePlan};
-use metadata::mqtt::{client_of_queue, session_queues, shared_queue};
+use inboxes::FeatureLevel;
+use metadata::Change;
+use metadata::mqtt::{MqttOp, client_of_queue, session_queues, shared_queue};
 use serde_json::Value;
 
 use super::connected_clients::column;
@@ -14,6 +16,8 @@ use crate::Admin;
 
 /// A virtual host and a queue name.
 type QueueName = [String; 2];
+/// A virtual host, a client ID, a queue name, and a binding key. The key of a shared subscription is empty.
+type Subscription = [String; 4];
 
 const CONNECTED: &str = "whose MQTT client is connected and may lack access to its topics";
 const OFFLINE: &str = "whose MQTT client has other subscriptions now and may lack access to its topics";
@@ -35,6 +39,8 @@ pub(super) struct MqttPlan {
     changed: BTreeSet<QueueName>,
     /// The IDs of the connections that own a session.
     connections: BTreeSet<u64>,
+    /// The subscriptions in a merged backup. Their clients can have made them after they last used this cluster.
+    merged: BTreeSet<Subscription>,
 }
 
 fn fields<const N: usize>(item: &Value, names: [&str; N]) -> [String; N] {
@@ -60,6 +66,18 @@ fn shared_queues(definitions: &Value) -> BTreeSet<QueueName> {
         queues.extend(shared_filters(session).map(|filter| [vhost.clone(), shared_queue(filter)]));
     }
     queues
+}
+
+fn subscriptions(definitions: &Value) -> BTreeSet<Subscription> {
+    let own = items(definitions, "bindings").iter().filter_map(|binding| {
+        let ([vhost, queue], [key]) = (bound_queue(binding)?, fields(binding, ["routing_key"]));
+        Some([vhost, client_of_queue(&queue)?.to_owned(), queue, key])
+    });
+    let shared = items(definitions, MQTT_SESSIONS).iter().flat_map(|session| {
+        let [vhost, client_id] = fields(session, ["vhost", "client_id"]);
+        shared_filters(session).map(move |it| [vhost.clone(), client_id.clone(), shared_queue(it), String::new()])
+    });
+    own.chain(shared).collect()
 }
 
 fn retain(definitions: &mut Value, section: &str, keep: impl FnMut(&Value) -> bool) {
@@ -112,6 +130,9 @@ impl Admin {
     pub(super) fn plan_mqtt_sessions(&self, plan: &mut RestorePlan, existing: &Value) -> MqttPlan {
         let queues: BTreeSet<_> = items(existing, "queues").iter().map(|it| fields(it, ["vhost", "name"])).collect();
         let mut mqtt = self.survey_mqtt_sessions(plan, &queues);
+        if plan.if_exists == IfExists::Merge {
+            mqtt.merged = subscriptions(&plan.manifest.definitions);
+        }
         for [vhost, queue] in partly_bound_queues(plan, existing) {
             // The client would resume the new session, and would not subscribe again.
             let own = client_of_queue(&queue).map(|client_id| queues_of(&vhost, client_id));
@@ -152,6 +173,38 @@ impl Admin {
         mqtt.withheld =
             entries.filter_map(|it| Some((it.id, *withheld.get(&[it.vhost.clone(), it.name.clone()])?))).collect();
         mqtt
+    }
+
+    /// Makes the clients whose merged subscriptions were left out subscribe again. The definitions must be imported.
+    pub(super) async fn mark_incomplete_sessions(
+        &mut self,
+        mqtt: &MqttPlan,
+        report: &mut Report,
+    ) -> anyhow::Result<()> {
+        if mqtt.merged.is_empty() || !self.node.peers().all_support(FeatureLevel::INCOMPLETE_SESSIONS) {
+            return Ok(());
+        }
+        let present = subscriptions(&self.export_exact_definitions());
+        let mut clients: BTreeSet<_> = mqtt.merged.difference(&present).map(|[vhost, id, ..]| (vhost, id)).collect();
+        // A connection that got no Session Present expects no earlier subscription.
+        let may_resume = |session: &metadata::mqtt::Session| session.owner.is_none() || session.is_resumed;
+        clients.retain(|(vhost, id)| {
+            self.node.vhost(vhost).is_some_and(|it| it.mqtt().session(id).is_none_or(may_resume))
+        });
+        let changes = clients.into_iter().map(|(vhost, id)| Change {
+            vhost: vhost.as_str().into(),
+            op: MqttOp::SetIncomplete { client_id: id.as_str().into(), connection: None, is_incomplete: true }.into(),
+        });
+        let mut marked = 0;
+        for result in self.link.changes(changes.collect()).await {
+            marked += usize::from(result.map_err(crate::AdminError::from)? == metadata::Applied::Changed);
+        }
+        if marked > 0 {
+            report.notes.push(format!(
+                "warning: {marked} MQTT sessions lack subscriptions of the backup. Their clients get no Session Present, and must subscribe again"
+            ));
+        }
+        Ok(())
     }
 
     /// Closes the connections that began after `mqtt` was planned and whose sessions the restore changes.

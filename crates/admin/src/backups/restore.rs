@@ -166,6 +166,7 @@ impl Admin {
             }
         }
         report.accepted = targets.keys().copied().collect();
+        self.mark_incomplete_sessions(&mqtt, &mut report).await.context(incomplete_restore)?;
         self.close_late_mqtt_clients(&plan, mqtt, &mut report).await;
         let progress_of = |next: &dyn Fn(&QueueEntry) -> Option<u64>| {
             let of_queue = |(entry, record): &(&QueueEntry, Arc<QueueRecord>)| {

@@ -460,8 +460,8 @@ impl Adapter<'_> {
         self.mqtt.farewell.will_key = connecting.will.as_ref().map(|will| will_key(self.session, will).into());
         self.session.set_prefetch(CHANNEL, self.mqtt.outbound.window().into())?;
         self.load_queue_history();
-        // The client must subscribe again after the loss of a queue. The other queue keeps its messages.
-        let is_present = stored.is_resumed && !self.mqtt.has_lost_queue;
+        // The client must subscribe again after the loss of a subscription. Its queues keep their messages.
+        let is_present = stored.is_resumed && !self.mqtt.has_lost_subscriptions;
         encode::connack(self.wire.outbox.buffer(), self.mqtt.version, Reason::SUCCESS, is_present, &properties);
         (self.mqtt.phase, self.wire.phase, self.mqtt.farewell.is_loaded) =
             (Phase::Connected, protocol::Phase::Running, true);
@@ -477,7 +477,7 @@ impl Adapter<'_> {
     /// Continues the QoS 2 exchanges of earlier connections.
     fn resume_exchanges(&mut self, mut packet_ids: PacketIds) {
         let mut exchanges = self.session.vhost().mqtt().exchanges().of(&self.mqtt.client_id).cloned();
-        if self.mqtt.has_lost_queue {
+        if self.mqtt.has_lost_subscriptions {
             // Without Session Present, the client reuses its packet identifiers for new messages.
             packet_ids = PacketIds::default();
             exchanges.iter_mut().for_each(|it| it.progress.pending = Box::default());
@@ -488,7 +488,7 @@ impl Adapter<'_> {
         if progress.is_some() || packet_ids != PacketIds::default() {
             self.mqtt.exactly_once = Some(Box::new(ExactlyOnce::resumed(&packet_ids, progress)));
         }
-        if self.mqtt.has_lost_queue {
+        if self.mqtt.has_lost_subscriptions {
             self.exactly_once().changed(None);
         }
         for &packet_id in &packet_ids.released {

@@ -145,7 +145,7 @@ pub(crate) struct Mqtt {
     is_packet_begun: bool,
     history: QueueHistory,
     /// One of the session's queues was deleted, and the client may not have received the CONNACK that reports it.
-    has_lost_queue: bool,
+    has_lost_subscriptions: bool,
     farewell: Farewell,
     inbound: Inbound,
     /// The box keeps the connection's task in a size class of the allocator that is 512 bytes smaller.
@@ -187,7 +187,7 @@ impl Mqtt {
             place: None,
             tracks_progress: false,
             history: QueueHistory::default(),
-            has_lost_queue: false,
+            has_lost_subscriptions: false,
             farewell: Farewell::default(),
             inbound: Inbound::default(),
             outbound: Box::default(),
@@ -358,8 +358,8 @@ impl Adapter<'_> {
             }
         }
         if used > 0 {
-            if self.mqtt.has_lost_queue {
-                self.forget_lost_queue();
+            if self.mqtt.has_lost_subscriptions {
+                self.forget_lost_subscriptions();
             }
             self.note_activity();
         }

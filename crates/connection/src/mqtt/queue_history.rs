@@ -1,4 +1,4 @@
-//! Records what a session's queues and bindings cannot tell: that they were imported, or that one of them was deleted.
+//! Records what a session's queues and bindings cannot tell: that they were imported, or that subscriptions were lost.
 
 use inboxes::FeatureLevel;
 use metadata::mqtt::{MqttOp, QueueHistory, session_queues};
@@ -32,7 +32,8 @@ impl Adapter<'_> {
         // The only queue can be deleted between the claim and the CONNACK.
         let had_one = self.session.vhost().mqtt().session(&self.mqtt.client_id).is_some_and(|it| it.had_queues);
         let expected = if stored.had_both { 2 } else { usize::from(had_one) };
-        self.mqtt.has_lost_queue = count_queues(self.session, &self.mqtt.client_id) < expected;
+        let is_incomplete = self.session.vhost().mqtt().is_incomplete(&self.mqtt.client_id);
+        self.mqtt.has_lost_subscriptions = is_incomplete || count_queues(self.session, &self.mqtt.client_id) < expected;
     }
 
     /// Records that a persistent session has both queues, before the second one is bound.
@@ -48,9 +49,14 @@ impl Adapter<'_> {
 
     /// The client has sent a packet after a CONNACK without Session Present, so the next CONNACK need not repeat that.
     #[cold]
-    pub(super) fn forget_lost_queue(&mut self) {
-        (self.mqtt.has_lost_queue, self.mqtt.history.had_both) = (false, false);
+    pub(super) fn forget_lost_subscriptions(&mut self) {
+        self.mqtt.has_lost_subscriptions = false;
+        self.mqtt.history.had_both = count_queues(self.session, &self.mqtt.client_id) == 2;
         save(self.session, &self.mqtt.client_id, self.mqtt.history);
+        if self.session.vhost().mqtt().is_incomplete(&self.mqtt.client_id) {
+            let (client_id, connection) = (Box::from(&*self.mqtt.client_id), Some(self.session.handle().id.0));
+            propose(self.session, MqttOp::SetIncomplete { client_id, connection, is_incomplete: false }, None);
+        }
     }
 
     /// The subscription of an imported session that stands for a filter with dots. RabbitMQ binds `a.b/c` and `a/b/c` with the same key.

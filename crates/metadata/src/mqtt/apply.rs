@@ -18,6 +18,8 @@ pub enum Eviction {
     TakenOver,
     /// The cluster considered the connection's node to be down.
     NodeDown,
+    /// The client must connect again to learn that its session lacks subscriptions.
+    Incomplete,
 }
 
 impl Eviction {
@@ -27,6 +29,7 @@ impl Eviction {
         match self {
             Self::TakenOver => "another connection with the same client ID took over the session",
             Self::NodeDown => "the session was released while this node was unreachable",
+            Self::Incomplete => "the session lacks subscriptions after a merge; connect and subscribe again",
         }
     }
 }
@@ -168,6 +171,9 @@ impl Step<'_> {
                 self.owned_or_restored(client_id, connection)?;
                 self.state.queue_histories.insert(client_id.clone(), history);
             }
+            MqttOp::SetIncomplete { ref client_id, connection, is_incomplete } => {
+                self.set_incomplete(client_id, connection, is_incomplete)?;
+            }
             MqttOp::SaveInterrupted { ref client_id, connection, ref packet_ids } => {
                 self.owned_or_restored(client_id, connection)?;
                 if packet_ids.is_empty() {
@@ -207,6 +213,18 @@ impl Step<'_> {
             Some(connection) => self.owned(client_id, connection),
             None => self.state.sessions.get_mut(client_id),
         }
+    }
+
+    fn set_incomplete(&mut self, client_id: &str, connection: Option<u64>, is_incomplete: bool) -> Option<()> {
+        let owner = self.owned_or_restored(client_id, connection).map(|session| session.owner);
+        if is_incomplete {
+            // Imported queues have no session until their client connects.
+            let owner = owner.or_else(|| self.has_queues(client_id).then_some(None))?;
+            self.effects.evicted.extend(owner.map(|owner| (owner.connection, Eviction::Incomplete)));
+            self.state.incomplete.insert(client_id.into());
+            return Some(());
+        }
+        owner.map(|_| _ = self.state.incomplete.remove(client_id))
     }
 
     fn cancel_wills(&mut self, client_id: &str, is_cancelled: impl Fn(&PendingWill) -> bool) {
@@ -300,6 +318,7 @@ impl Step<'_> {
         self.state.retained_cursors.remove(client_id);
         self.state.users.remove(client_id);
         self.state.queue_histories.remove(client_id);
+        self.state.incomplete.remove(client_id);
         self.state.exchanges.remove(client_id);
         self.state.interrupted.remove(client_id);
         self.state.packet_limits.remove(client_id);

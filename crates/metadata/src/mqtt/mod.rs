@@ -234,6 +234,8 @@ pub struct MqttState {
     users: BTreeMap<Box<str>, Box<str>>,
     /// By client identifier. Each has a session.
     queue_histories: BTreeMap<Box<str>, QueueHistory>,
+    /// The client identifiers of the sessions that lack subscriptions.
+    incomplete: BTreeSet<Box<str>>,
     exchanges: Exchanges,
     /// By client identifier and connection.
     wills: BTreeMap<(Box<str>, u64), PendingWill>,
@@ -269,6 +271,12 @@ impl MqttState {
     #[must_use]
     pub fn queue_history(&self, client_id: &str) -> QueueHistory {
         self.queue_histories.get(client_id).copied().unwrap_or_default()
+    }
+
+    /// Whether a session lacks subscriptions that its client expects.
+    #[must_use]
+    pub fn is_incomplete(&self, client_id: &str) -> bool {
+        self.incomplete.contains(client_id)
     }
 
     /// The internal user of a session's last connection, if it is known.
@@ -465,7 +473,13 @@ impl MqttState {
             connection: None,
             max_bytes,
         });
+        let incomplete = self.incomplete.iter().map(|client_id| MqttOp::SetIncomplete {
+            client_id: client_id.clone(),
+            connection: None,
+            is_incomplete: true,
+        });
         sessions
+            .chain(incomplete)
             .chain(interrupted)
             .chain(packet_limits)
             .chain(histories)

@@ -11,7 +11,7 @@ use crate::OwnerNode;
 use crate::op::{Input, OpError, text};
 
 pub(crate) const FIRST_KIND: u8 = 32;
-pub(crate) const LAST_KIND: u8 = 50;
+pub(crate) const LAST_KIND: u8 = 51;
 
 /// A change of the MQTT state. It requires `FeatureLevel::MQTT`.
 ///
@@ -81,6 +81,9 @@ pub enum MqttOp {
     TryRetain { topic: Box<str>, retained: Option<Retained>, limits: RetainedLimits },
     /// An encoded change that takes effect only if `fence` holds for the client.
     Fenced { client_id: Box<str>, fence: Fence, change: Bytes },
+    /// Records whether a session lacks subscriptions that its client expects. Setting that evicts its connection. It requires
+    /// `FeatureLevel::INCOMPLETE_SESSIONS`.
+    SetIncomplete { client_id: Box<str>, connection: Option<u64>, is_incomplete: bool },
 }
 
 /// A value with a binary encoding. Integers are little-endian.
@@ -185,6 +188,7 @@ ops! {
     48 SetPacketLimit { client_id, connection, max_bytes }
     49 TryRetain { topic, retained, limits }
     50 Fenced { client_id, fence, change }
+    51 SetIncomplete { client_id, connection, is_incomplete }
 }
 
 fn put_length(length: usize, out: &mut BytesMut) {

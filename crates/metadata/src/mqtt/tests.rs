@@ -213,6 +213,7 @@ fn a_shared_message_is_claimed_from_its_assignment_until_its_acknowledgement() {
     run(&vhost, MqttOp::SetUser { client_id: "c".into(), connection: Some(2), user: "u".into() });
     let history = QueueHistory { is_imported: true, had_both: false };
     run(&vhost, MqttOp::SaveQueueHistory { client_id: "c".into(), connection: Some(2), history });
+    run(&vhost, MqttOp::SetIncomplete { client_id: "c".into(), connection: None, is_incomplete: true });
     run(&vhost, MqttOp::SaveInterrupted { client_id: "c".into(), connection: Some(2), packet_ids: [7].into() });
     run(&vhost, MqttOp::SetPacketLimit { client_id: "c".into(), connection: Some(2), max_bytes: 100 });
     run(&vhost, disconnect(2, 60));

@@ -20,7 +20,7 @@ impl Adapter<'_> {
     pub(in crate::mqtt) fn load_interrupted(&mut self) {
         let ids: BTreeSet<u16> =
             self.session.vhost().mqtt().interrupted(&self.mqtt.client_id).iter().copied().collect();
-        if !ids.is_empty() && !self.mqtt.has_lost_queue {
+        if !ids.is_empty() && !self.mqtt.has_lost_subscriptions {
             self.exactly_once().interrupted = ids;
         }
     }
