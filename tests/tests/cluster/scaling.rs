@@ -814,3 +814,17 @@ fn concurrent_resets_keep_the_majority_of_a_shard_that_moves_slowly() {
     });
     publish_to_all(remaining, QUEUES, "after");
 }
+
+#[test]
+fn a_shrunk_node_stays_shrunk_with_a_new_disk() {
+    let mut cluster = start(4, FACTOR_3);
+    await_placement(cluster.node(0), "abcd", 3);
+    cluster.node(0).ctl_ok(&["shrink", "d"]);
+    cluster.lose_disk(3);
+    cluster.start_one(3);
+    eventually("the node has rejoined", || cluster.status(3).matches("has all data").count() == 4);
+    let (_, refusal) = cluster.node(3).ctl_fails(&["shrink", "a"]);
+    assert!(refusal.contains("replication"), "{refusal}");
+    cluster.node(0).ctl_ok(&["grow", "d", "all"]);
+    await_placement(cluster.node(0), "abcd", 3);
+}

@@ -97,6 +97,11 @@ impl ReplicatedMetadata {
                     }
                     continue;
                 }
+                if before.and_then(MemberId::from_raw).is_some_and(|it| self.placement.stored.shrunk.contains(&it))
+                    && let Some(member) = MemberId::from_raw(member)
+                {
+                    self.conclude_placement(NodeFlag::Shrunk.set(member, true));
+                }
                 changes.extend(before.map(|member| ClusterOp::RemoveNode { member }));
                 tracing::info!(node = &*node.name, replaces = before.is_some(), "node joined the cluster");
             }
