@@ -828,3 +828,20 @@ fn a_shrunk_node_stays_shrunk_with_a_new_disk() {
     cluster.node(0).ctl_ok(&["grow", "d", "all"]);
     await_placement(cluster.node(0), "abcd", 3);
 }
+
+#[test]
+fn a_restarted_node_reports_a_lost_shard_whose_learner_runs() {
+    let mut cluster = start(5, "cluster.replication_factor = 4\ncluster.shards = 12\ncluster.lost_after = 4000\n");
+    await_placement(cluster.node(0), "abcde", 4);
+    eventually("all nodes have their roles", || cluster.status(0).matches("has all data").count() == 5);
+    let shard = await_placement(cluster.node(0), "abcde", 4).remove(0);
+    let replicas: Vec<usize> = names(&shard["replicas"]).into_iter().map(number_of).collect();
+    let observer = (0..5).find(|node| !replicas.contains(node)).expect("one node has no replica");
+    names(&shard["voters"])[..2].iter().for_each(|name| cluster.kill(number_of(name)));
+    cluster.kill(observer);
+    cluster.start_one(observer);
+    let node = cluster.node(observer);
+    eventually("the learner is assigned a vote", || shards(node)[0]["voters"] != shard["voters"]);
+    let problems = || String::from_utf8_lossy(&node.ctl(&["problems"]).stdout).into_owned();
+    eventually("the shard is reported", || problems().contains("Shard 0 has lost its majority"));
+}

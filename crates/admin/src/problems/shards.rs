@@ -46,12 +46,14 @@ impl Admin {
             weight: 0,
         };
         if !membership.has_quorum(group) {
+            let voters =
+                self.node.groups().configuration(shard).map_or_else(String::new, |_| format!(" ({})", names()));
             let (count, queues) = self.queues_in_shard(shard, MAX_NAMED_QUEUES);
             return Some(problem(
                 "shard_unavailable",
                 Severity::Critical,
                 format!("Shard {shard} has lost its majority, and {count} queues are unavailable"),
-                format!("Most of its voters ({}) are down. {queues}", names()),
+                format!("Most of its voters{voters} are down. {queues}"),
                 format!(
                     "Start those nodes. If they are permanently lost: rabbitmq-queues recover_shard {shard} --accept-loss"
                 ),

@@ -157,8 +157,20 @@ impl Membership {
                     .groups
                     .view(METADATA)
                     .is_some_and(|it| it.configuration.members().into_iter().all(is_reachable)),
-                configuration => configuration.quorum(is_reachable),
+                configuration => configuration.quorum(is_reachable) && !self.may_have_lost_voters(group, is_reachable),
             }
+    }
+
+    /// Whether no leader has announced a shard, and its unreachable replicas can be most of its voters. The assigned voters
+    /// replace lost nodes by learners, but a shard without a leader cannot.
+    fn may_have_lost_voters(&self, group: GroupId, is_reachable: impl Fn(MemberId) -> bool) -> bool {
+        let Some(shard) = group_shard(group).filter(|it| self.groups.configuration(*it).is_none()) else {
+            return false;
+        };
+        let map = self.shard_map();
+        let replicas = map.partial_record(shard).into_iter().flat_map(|record| &record.replicas);
+        let unreachable = replicas.filter(|node| !is_reachable(**node)).count();
+        self.peers.had_time_to_connect() && unreachable * 2 > map.voters(group).len()
     }
 
     /// The preferred leader of each durable shard; empty until the placement is known.
