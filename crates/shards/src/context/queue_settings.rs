@@ -4,7 +4,7 @@
 //! those. A leader therefore prefers its own metadata to forwarded settings, and a starting node sends no settings until its
 //! metadata is current.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
@@ -179,12 +179,17 @@ impl ShardContext {
     /// Runs `install`, which replaces the metadata by another node's snapshot, and passes the result on to the shards.
     pub fn replace_metadata(&self, install: impl FnOnce()) {
         let applied_before = self.directory().metadata_applied();
+        let mut deleted = BTreeMap::new();
+        for vhost in self.directory().vhosts() {
+            deleted.extend(vhost.read().all_queues().map(|record| (record.id, record.location)));
+        }
         let whole = self.metadata_install.write();
         install();
         drop(whole);
         self.metadata_restored();
         for vhost in self.directory().vhosts() {
             for record in vhost.read().all_queues() {
+                deleted.remove(&record.id);
                 let has_queues = self.has_queues_of(self.slot(record));
                 // A shard's leader can keep its term while its node misses declarations.
                 let is_missed = record.location.is_durable() && metadata::index_of(record.id) > applied_before;
@@ -197,6 +202,14 @@ impl ShardContext {
                     self.mark_settings_changed(record);
                     self.configure_stream(record);
                 }
+            }
+        }
+        for (queue, location) in deleted.into_iter().filter(|(_, location)| location.is_durable()) {
+            self.queue_deleted(location, queue);
+            // A later leader compares its queues with the metadata when it starts.
+            let slot = self.table().slot(location);
+            if self.has_queues_of(slot) {
+                self.send_ops(slot, vec![Op::Delete { queue, if_unused: false, if_empty: false, token: None }]);
             }
         }
         // A leader may wait for the declaration of a queue that the snapshot no longer has.
