@@ -115,8 +115,10 @@ impl Environment for NodeEnvironment<'_> {
 
     fn claim_disk_space(&self, bytes: u64) -> bool {
         let (store, file_bytes) = (self.context.store(), u64::from(self.context.settings().log_file_bytes));
+        let members = self.context.table().shard_id(self.slot).and_then(|it| self.context.groups().configuration(it));
+        let is_replica = |node| members.as_ref().is_none_or(|members| members.contains(node));
         store.fs().free_bytes(store.dir()).is_ok_and(|free| free >= bytes + file_bytes)
-            && self.context.peers().claim_disk_space(bytes, file_bytes)
+            && self.context.peers().claim_disk_space(bytes, file_bytes, is_replica)
     }
 
     fn logs_results(&self) -> bool {

@@ -631,6 +631,9 @@ fn moves_that_would_set_the_disk_alarm_of_their_receiver_wait_and_are_reported()
     let (node, small) = (cluster.node(0), cluster.node(3));
     await_placement(node, "abcd", 3);
     node.ctl_ok(&["shrink", "d"]);
+    // This message is larger than the disk of the node without replicas.
+    publish_to_all(node, 1, &"x".repeat(15 << 20));
+    node.ctl_ok(&["purge_queue", "q0"]);
     publish_to_all(node, QUEUES, &"x".repeat(SHARD_BYTES));
     let is_filled = |shard: &Value| shard["bytes"].as_u64() >= Some(SHARD_BYTES as u64);
     eventually("the leaders announce the sizes", || shards(small).iter().all(is_filled));

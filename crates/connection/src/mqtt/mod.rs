@@ -144,7 +144,7 @@ pub(crate) struct Mqtt {
     /// The input starts with an incomplete packet that no alarm has stopped.
     is_packet_begun: bool,
     history: QueueHistory,
-    /// One of the session's queues was deleted, and the client may not have received the CONNACK that reports it.
+    /// The session has lost subscriptions, and the client may not have received the CONNACK that reports it.
     has_lost_subscriptions: bool,
     farewell: Farewell,
     inbound: Inbound,

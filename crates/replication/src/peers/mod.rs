@@ -285,10 +285,14 @@ impl Peers {
         self.states.read().iter().filter(|peer| peer.is_up).fold(0, |all, peer| all | peer.alarms)
     }
 
-    /// Claims disk space on all connected nodes until their next status. Returns `false` if one would have less than `keep_free` left.
-    pub fn claim_disk_space(&self, bytes: u64, keep_free: u64) -> bool {
+    /// Claims disk space on the connected replicas until their next status. Returns `false` if one would have less than `keep_free` left.
+    pub fn claim_disk_space(&self, bytes: u64, keep_free: u64, is_replica: impl Fn(MemberId) -> bool) -> bool {
         let mut states = self.states.write();
-        let free: Vec<_> = states.iter_mut().filter(|it| it.is_up).filter_map(|it| it.free_bytes.as_mut()).collect();
+        let free: Vec<_> = states
+            .iter_mut()
+            .filter(|it| it.is_up && is_replica(it.member))
+            .filter_map(|it| it.free_bytes.as_mut())
+            .collect();
         let has_room = free.iter().all(|free| **free >= bytes + keep_free);
         free.into_iter().filter(|_| has_room).for_each(|free| *free -= bytes);
         has_room

@@ -62,7 +62,7 @@ pub(crate) trait Environment: SettingsSource + Transport {
     fn blocks_messages(&self) -> bool;
     /// Whether an entry of this size is larger than a log file.
     fn needs_own_file(&self, bytes: u64) -> bool;
-    /// Claims room for such an entry. Returns `false` if the disk of any connected node lacks it.
+    /// Claims room for such an entry. Returns `false` if the disk of any connected replica lacks it.
     fn claim_disk_space(&self, bytes: u64) -> bool;
     /// Whether another node can become the leader, and all nodes can decode batch results.
     fn logs_results(&self) -> bool;
