@@ -482,6 +482,22 @@ fn the_hidden_keys_of_a_message_are_restored() {
     assert_eq!(Connect::persistent("device").login("reader", "pw").to(&node).receive().text(), "all copy");
 }
 
+#[test]
+fn an_incomplete_mqtt_session_is_reported_once() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let data = directory.path().join("data");
+    unpack("mqtt-incomplete", "alone", &data);
+    let mut setup = Setup { config: Some(mqtt::LISTENERS.to_owned()), ..Setup::on(&data) };
+    mqtt::enable(&mut setup);
+    let node = Node::start_as(setup);
+    for is_present in [false, true] {
+        let mut client = Connect::persistent("device").to(&node);
+        Connect::clean("publisher").to(&node).publish(&Publish::new("old", "kept", 1));
+        assert_eq!((client.session_present, &*client.receive().text()), (is_present, "old kept"));
+        client.disconnect();
+    }
+}
+
 /// The log has a retained message of 4 bytes, and a replacement that exceeded the size limit.
 #[test]
 fn a_refused_retained_message_keeps_its_predecessor_in_a_replay() {
