@@ -212,6 +212,8 @@ pub struct Publish<'a> {
     pub packet_id: u16,
     /// The topic alias.
     pub alias: Option<u16>,
+    /// The DUP flag, which every retransmission has.
+    pub dup: bool,
 }
 
 /// The packets that acknowledge a PUBLISH. The values are their first bytes.
@@ -367,7 +369,7 @@ fn read_publish(mut input: Reader<'_>, version: Version, first: u8) -> Result<Pu
         return Err(INVALID_TOPIC);
     }
     let message = Message { topic, qos, retain: first & 1 != 0, properties, payload: input.0 };
-    Ok(Publish { message, packet_id, alias })
+    Ok(Publish { message, packet_id, alias, dup: first & 8 != 0 })
 }
 
 #[inline]

@@ -154,6 +154,6 @@ proptest! {
         prop_assert_eq!(out.len(), head.packet_bytes(version));
         let message = Message { topic, qos, retain, properties: Properties::from_raw_trusted(&raw), payload: &payload };
         let packet_id = if qos == Qos::AtMostOnce { 0 } else { 9 };
-        prop_assert_eq!(decode(version, &out), Ok(Packet::Publish(Publish { message, packet_id, alias: None })));
+        prop_assert_eq!(decode(version, &out), Ok(Packet::Publish(Publish { message, packet_id, alias: None, dup: packet_id != 0 })));
     }
 }

@@ -312,3 +312,16 @@ fn a_pubrec_that_arrives_while_its_repeated_publish_is_stored_gets_no_early_pubr
     pay(&node, "next", 1);
     assert_eq!(till.receive().text(), "payments next");
 }
+
+/// A restored session can have an exchange that its client has completed.
+#[test]
+fn a_new_message_with_the_identifier_of_an_inherited_exchange_is_published() {
+    let node = start("");
+    let mut subscriber = Connect::clean("subscriber").to(&node).subscribed("payments", 2);
+    let mut till = Connect::persistent("till").to(&node);
+    till.send_message(&Publish::new("payments", "first", 2));
+    till.expect(kind::PUBREC);
+    till.disconnect();
+    Connect::persistent("till").to(&node).publish(&Publish::new("payments", "second", 2));
+    assert_eq!(subscriber.texts(2), ["payments first", "payments second"]);
+}

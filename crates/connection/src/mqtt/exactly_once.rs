@@ -38,6 +38,8 @@ pub(super) struct ExactlyOnce {
     pub(super) unconfirmed: BTreeSet<u16>,
     /// Confirmed messages from the client, until PUBREL.
     pub(super) received: BTreeSet<u16>,
+    /// The identifiers of earlier connections' unfinished publishes, until the client uses them in a PUBLISH.
+    inherited: BTreeSet<u16>,
     /// Messages to the client, from PUBREC until PUBCOMP.
     pub(super) released: BTreeSet<u16>,
     /// The `released` identifiers of the previous connection, if it saved no progress. Their queue may deliver these messages again.
@@ -68,7 +70,17 @@ impl ExactlyOnce {
         let mut progress = progress.unwrap_or_default();
         // The previous connection can have received their confirms after its last save.
         ids.received.iter().for_each(|packet_id| progress.end_publish(*packet_id));
-        Self { received, delivered_before, released, progress, ..Self::default() }
+        let inherited = ids.received.iter().copied().chain(progress.pending_ids()).collect();
+        Self { received, inherited, delivered_before, released, progress, ..Self::default() }
+    }
+
+    /// Ends an inherited exchange whose identifier arrives with a new message. After a restore, a recovery or a handover, the session
+    /// can have exchanges that the client has completed.
+    pub(super) fn check_inherited(&mut self, packet_id: u16, is_retransmission: bool) {
+        if self.inherited.remove(&packet_id) && !is_retransmission {
+            self.received.remove(&packet_id);
+            self.progress.end_publish(packet_id);
+        }
     }
 
     /// The sorted positions of the assigned messages.

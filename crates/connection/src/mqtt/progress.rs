@@ -67,6 +67,10 @@ impl ProgressTracker {
         }
     }
 
+    pub(super) fn pending_ids(&self) -> impl Iterator<Item = u16> {
+        self.pending.keys().copied()
+    }
+
     pub(super) fn identity(&self, connection: u64, packet_id: u16) -> Option<PublishIdentity> {
         let id = self.pending.get(&packet_id)?.id;
         Some(PublishIdentity {

@@ -164,7 +164,15 @@ pub(super) fn publish_stored(
 
 impl Adapter<'_> {
     #[inline]
-    pub(super) fn receive_publish(&mut self, Publish { message, packet_id, alias }: Publish<'_>) -> Result<(), Stop> {
+    pub(super) fn receive_publish(
+        &mut self,
+        Publish { message, packet_id, alias, dup }: Publish<'_>,
+    ) -> Result<(), Stop> {
+        if message.qos == Qos::ExactlyOnce
+            && let Some(state) = &mut self.mqtt.exactly_once
+        {
+            state.check_inherited(packet_id, dup);
+        }
         let Some(alias) = alias else { return self.accept_message(&message, packet_id) };
         if alias == 0 || alias > self.settings().topic_alias_maximum {
             return Err(mqtt::Error::new(Reason::TOPIC_ALIAS_INVALID, "the topic alias is out of range").into());
