@@ -290,7 +290,7 @@ impl Reader {
     /// with the oldest chunk.
     ///
     /// # Errors
-    /// The stream was deleted, a segment is missing and cannot be repaired, or the disk cannot be read.
+    /// The stream was deleted, a segment is missing and cannot be repaired, a repair is postponed, or the disk cannot be read.
     pub fn next_chunk(&mut self) -> Result<Option<ChunkRef>, ReadError> {
         for _ in 0..MOST_PASSED {
             self.awaits_repair = self.is_repair_pending();
@@ -329,6 +329,15 @@ impl Reader {
             self.place = None;
         }
         self.awaits_repair
+    }
+
+    /// Fails if the next offset may still be repaired. The next call requests another attempt.
+    fn fail_if_repairable(&mut self) -> io::Result<()> {
+        if !self.stream.repairs.is_postponed(self.stream.id, self.next_offset) {
+            return Ok(());
+        }
+        (self.place, self.repair_requested) = (None, None);
+        Err(io::Error::other(format!("the chunk at offset {} waits for its repair", self.next_offset)))
     }
 
     /// Fails if a bad block is the cause of a checksum mismatch. The next call reads the chunk again, because the error can be transient.
@@ -409,6 +418,7 @@ impl Reader {
         let Some((header, filter)) = found else {
             if !self.await_repair() {
                 self.fail_if_unreadable()?;
+                self.fail_if_repairable()?;
                 self.skip_corrupt_header()?;
             }
             return Ok(None);
@@ -433,7 +443,7 @@ impl Reader {
             Some(buffer.into())
         };
         let (file, name, stream) = (Arc::clone(place.file.file()), place.segment.name, self.stream.id);
-        if header.first_offset > self.next_offset && !self.skip_to(header.first_offset) {
+        if header.first_offset > self.next_offset && !self.skip_to(header.first_offset)? {
             return Ok(None);
         }
         let is_corrupt = data.as_ref().is_some_and(|data| crc32fast::hash(data) != header.crc32);
@@ -442,6 +452,7 @@ impl Reader {
                 return Ok(None);
             }
             self.fail_if_unreadable()?;
+            self.fail_if_repairable()?;
             let (offset, messages, path) = (header.first_offset, header.records, self.stream.files.segment(name));
             tracing::error!(stream, offset, messages, path = %path.display(), position, "stream chunk is corrupt; consumers on this node skip it");
         }
@@ -451,7 +462,7 @@ impl Reader {
     }
 
     /// The next chunk starts at a later offset than expected. Returns `false` if the reader waits for a repair instead of skipping the gap.
-    fn skip_to(&mut self, offset: u64) -> bool {
+    fn skip_to(&mut self, offset: u64) -> io::Result<bool> {
         let (stream, wanted) = (self.stream.id, self.next_offset);
         if self.stream.view.lock().first_offset() > wanted {
             tracing::info!(
@@ -461,8 +472,9 @@ impl Reader {
                 "stream consumer fell behind retention; resuming at the oldest retained message"
             );
         } else if self.await_repair() {
-            return false;
+            return Ok(false);
         } else {
+            self.fail_if_repairable()?;
             let messages = offset - wanted;
             tracing::error!(
                 stream,
@@ -472,7 +484,7 @@ impl Reader {
             );
         }
         self.next_offset = offset;
-        true
+        Ok(true)
     }
 
     /// Continues with the next chunk that can be located, or with the next segment.

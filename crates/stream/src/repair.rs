@@ -36,6 +36,8 @@ pub(crate) struct Repairs {
 struct Pending {
     /// Stream and offset.
     reports: BTreeSet<(u64, u64)>,
+    /// The reports whose last attempt has failed, although a replica may have the chunk. Readers must not skip them.
+    postponed: BTreeSet<(u64, u64)>,
     /// `None` on a node without peers.
     worker: Option<Waker>,
 }
@@ -49,6 +51,13 @@ impl Repairs {
         }
         pending.reports.insert((stream, offset));
         pending.worker.as_ref().inspect(|worker| worker.wake_by_ref()).is_some()
+    }
+
+    /// Whether a later attempt can succeed. That includes a report for which there is no room.
+    pub(crate) fn is_postponed(&self, stream: u64, offset: u64) -> bool {
+        let pending = self.pending.lock();
+        pending.postponed.contains(&(stream, offset))
+            || pending.worker.is_some() && pending.reports.len() >= MAX_PENDING_REPAIRS
     }
 
     pub(crate) fn is_pending(&self, stream: u64, offset: u64) -> bool {
@@ -115,6 +124,12 @@ impl Streams {
         let mut pending = self.repairs.pending.lock();
         pending.worker = Some(context.waker().clone());
         pending.reports.first().copied().map_or(Poll::Pending, Poll::Ready)
+    }
+
+    /// Records whether the current attempt has failed for a temporary reason. Returns whether that differs from the previous attempt.
+    pub fn set_repair_postponed(&self, stream: u64, offset: u64, is_postponed: bool) -> bool {
+        let postponed = &mut self.repairs.pending.lock().postponed;
+        if is_postponed { postponed.insert((stream, offset)) } else { postponed.remove(&(stream, offset)) }
     }
 
     /// Ends a repair attempt, successful or not, and wakes the readers that wait for it.

@@ -1,6 +1,7 @@
 //! A block or inode that fails with EIO is corruption: a cluster repairs it, and a single node discards it only with `--accept-damage`.
 
 use std::fs;
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use amq_protocol::protocol::basic;
@@ -268,4 +269,22 @@ fn a_node_does_not_serve_clients_while_an_io_error_hides_a_marker() {
         fs::remove_file(marker).expect("the marker exists");
     }
     node.restart_as(setup).expect("the node starts");
+}
+
+#[test]
+fn a_stream_consumer_waits_for_the_only_replica_with_an_intact_chunk() {
+    let Some(faults) = DiskFaults::new() else { return };
+    let mut cluster = cluster(&faults);
+    cluster.stop(2);
+    for number in [0, 1] {
+        let (path, offset) = locate(&cluster.node(number).data_dir().join("streams"), ".segment", 17);
+        let file = fs::File::options().write(true).open(path).expect("the segment exists");
+        file.write_all_at(b"?", offset).expect("it is writable");
+    }
+    let mut reader = Wire::open(cluster.node(0));
+    reader.call(qos(u16::MAX));
+    reader.call(consume("stream", "tag").with(|m| m.arguments = table([("x-stream-offset", text("first"))])));
+    eventually("the repair fails", || cluster.node(0).log().contains("no connected node has an intact copy"));
+    cluster.start_one(2);
+    (0..COUNT).for_each(|number| assert!(reader.delivery().text() == body(number), "offset {number}"));
 }

@@ -22,6 +22,8 @@ use crate::shards::Shards;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a starting node checks whether it has reached its cluster.
 const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The error when every replica has answered without the chunk. Readers skip a chunk after no other error.
+const NO_INTACT_COPY: io::ErrorKind = io::ErrorKind::InvalidData;
 
 /// Repairs the corruption that readers, transfers and the start have found. Runs for as long as the node does.
 pub(crate) async fn repair_streams(shards: Arc<Shards>) {
@@ -31,9 +33,14 @@ pub(crate) async fn repair_streams(shards: Arc<Shards>) {
         while !shards.directory().knows_metadata() {
             tokio::time::sleep(START_POLL_INTERVAL).await;
         }
-        if let Some(stream) = streams.find(id)
-            && let Err(error) = repair(&shards, id, &stream, offset).await
-        {
+        let error = match streams.find(id) {
+            Some(stream) => repair(&shards, id, &stream, offset).await.err(),
+            None => None,
+        };
+        let is_postponed = error.as_ref().is_some_and(|error| error.kind() != NO_INTACT_COPY);
+        let is_change = streams.set_repair_postponed(id, offset, is_postponed);
+        // Waiting readers request a postponed repair every second.
+        if let Some(error) = error.filter(|_| is_change || !is_postponed) {
             tracing::error!(stream = id, offset, %error, "cannot repair a corrupt or missing stream chunk");
         }
         streams.end_repair(id, offset);
@@ -105,16 +112,18 @@ async fn patch_from_any_node(
     let request = [id, defect.offset, epoch_of_stream(shards, id)].map(u64::to_le_bytes).concat();
     let (request, shard) = (PeerRequest::StreamChunks(request.into()), shard_of(shards, id));
     let replicas = shard.map_or_else(|| peers.members(), |shard| possible_replicas(shards, shard));
+    let mut unanswered = replicas.iter().filter(|member| **member != peers.me()).count();
     for member in peers.connected().into_iter().filter(|member| replicas.contains(member)) {
         let response = tokio::time::timeout(FETCH_TIMEOUT, peers.request(member, request.clone())).await;
         let Ok(Some(chunks)) = response else { continue };
         match blocking(stream, move |stream| stream.patch(defect, &chunks)).await? {
             Patched::Completely => return Ok(None),
             Patched::UpTo(rest) => return Ok(Some(rest)),
-            Patched::Nothing => {}
+            Patched::Nothing => unanswered -= 1,
         }
     }
-    Err(io::Error::other(format!("no connected node has an intact copy of offset {}", defect.offset)))
+    let kind = if unanswered == 0 { NO_INTACT_COPY } else { io::ErrorKind::NotConnected };
+    Err(io::Error::new(kind, format!("no connected node has an intact copy of offset {}", defect.offset)))
 }
 
 /// Answers the request of another node.
