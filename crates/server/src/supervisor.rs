@@ -571,8 +571,11 @@ fn spawn_with_runtime<T: Send + 'static>(
     run: impl FnOnce(&tokio::runtime::Runtime) -> anyhow::Result<T> + Send + 'static,
 ) -> JoinHandle<anyhow::Result<T>> {
     tokio::task::spawn_blocking(move || {
-        let runtime =
-            tokio::runtime::Builder::new_multi_thread().enable_all().build().context("cannot start the runtime")?;
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .on_thread_start(runtime::background::register_runtime_thread)
+            .enable_all()
+            .build()
+            .context("cannot start the runtime")?;
         let result = run(&runtime);
         runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
         result

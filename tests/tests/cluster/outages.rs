@@ -13,6 +13,8 @@ use warrenmq_tests::power::{Failure, environment, shim, skipped};
 use warrenmq_tests::random::Random;
 use warrenmq_tests::{Wire, With, eventually};
 
+use crate::catch_up_and_repair::CONFIG;
+
 /// Longer than the patience of those who wait for a leader, and shorter than that of those who wait for clients of a node.
 const ASLEEP: Duration = Duration::from_millis(2500);
 
@@ -108,15 +110,21 @@ fn nothing_is_lost_when_a_node_sleeps_under_load() {
 
 /// A cluster whose first node has a disk that misbehaves while a file is there, and that file. `how` is the variable of the shim that names it.
 fn with_bad_disk(how: &str) -> Option<(Cluster, TempDir, PathBuf)> {
+    configured_with_bad_disk("", how)
+}
+
+fn configured_with_bad_disk(config: &str, how: &str) -> Option<(Cluster, TempDir, PathBuf)> {
     let shim = shim()?;
     let directory = tempfile::tempdir().expect("a temporary directory");
     let trouble = directory.path().join("while this is here");
-    let cluster = Cluster::start_as("", |number, setup| {
+    let cluster = Cluster::start_as(config, |number, setup| {
         if number == 0 {
             let failure = Failure { after: 0, seed: 1, some: false, delay_us: 0, lies: false };
             let data = setup.data_dir.as_ref().expect("each has its own");
             setup.environment = environment(shim, data, &directory.path().join("attic"), &failure);
             setup.environment.push((how.into(), trouble.clone().into()));
+            // One blocked worker then stops the node.
+            setup.environment.push(("TOKIO_WORKER_THREADS".into(), "1".into()));
         }
     });
     Some((cluster, directory, trouble))
@@ -161,6 +169,34 @@ fn a_node_whose_disk_hangs_hands_over_and_keeps_nobody_else_waiting() {
     cluster.is_whole();
     eventually("the alarm ends", || check(0).status.success());
     ["led", "followed"].iter().for_each(|queue| own.has_ready(queue, 21));
+}
+
+#[test]
+fn a_node_whose_disk_hangs_answers_clients_after_it_is_offered_a_snapshot() {
+    let Some((cluster, _directory, hanging)) = configured_with_bad_disk(CONFIG, "PF_HANG_SYNC") else { return };
+    let [mut own, mut other] = [0, 1].map(|number| Wire::open(cluster.node(number)));
+    other.call(queue_declare("load").with(|m| m.durable = true));
+    other.call(confirm::Select::default());
+    cluster.is_whole();
+    fs::write(&hanging, "").expect("the test's own file");
+    let mut tag = 0;
+    eventually("the leader has compacted its log", || {
+        tag += 1;
+        other.publish("", "load", "x".repeat(500_000)).all_confirmed(tag..=tag);
+        assert!(other.take_text("load").is_some());
+        cluster.node(0).log().contains("receiving a snapshot from the leader")
+    });
+    eventually("the alarm is set", || cluster.node(0).log().contains("frozen disk alarm set"));
+    // A publish on this node can wait for the metadata, which needs the disk. Opening a channel needs only a worker.
+    for channel in 2..102 {
+        tag += 1;
+        other.publish("", "load", "kept").all_confirmed(tag..=tag);
+        own.open_channel(channel);
+    }
+    own.on(1);
+    fs::remove_file(&hanging).expect("the test's own file");
+    cluster.is_whole();
+    own.has_ready("load", 100);
 }
 
 #[test]

@@ -9,6 +9,7 @@ use cluster::{Event as GroupEvent, SnapshotId};
 use durable::METADATA;
 use metadata::{Applied, ClusterOp};
 use queue::{Op, QueueId};
+use runtime::background::in_place;
 use storage::Index;
 use tokio::time::Instant;
 
@@ -63,7 +64,12 @@ impl ReplicatedMetadata {
 
     /// Stores a complete snapshot, and hands it to Raft. After a disk error it stays in memory, so that the leader need not send it again.
     fn store_received_snapshot(&mut self, snapshot: SnapshotId, state: Bytes) {
-        if let Err(error) = self.shards.store().snapshots().store(INCOMING, std::slice::from_ref(&state)) {
+        let store = self.shards.store();
+        if store.log().is_stalled() {
+            self.transfers.unstored = Some((snapshot, state, Instant::now()));
+            return;
+        }
+        if let Err(error) = in_place(|| store.snapshots().store(INCOMING, std::slice::from_ref(&state))) {
             self.transfers.unstored = Some((snapshot, state, Instant::now() + STORE_RETRY_DELAY));
             return tracing::error!(%error, "cannot store the metadata snapshot received from another node; retrying");
         }
@@ -99,7 +105,7 @@ impl ReplicatedMetadata {
         self.apply_placement();
         self.compaction.replaced(index);
         self.answer_from_afar(index);
-        if let Err(error) = shards.store().snapshots().store(NAME, std::slice::from_ref(contents)) {
+        if let Err(error) = in_place(|| shards.store().snapshots().store(NAME, std::slice::from_ref(contents))) {
             tracing::error!(%error, "cannot install the received metadata snapshot on disk; the next start will complete this");
         }
         self.tell_nodes();

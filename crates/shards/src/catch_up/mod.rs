@@ -18,7 +18,7 @@ use durable::snapshot;
 use inboxes::{FeatureLevel, ShardInput};
 use queue::QueueId;
 use replication::INCOMING_GROUP_OFFSET;
-use runtime::abort_on_panic;
+use runtime::{abort_on_panic, background};
 use storage::{Entry, GroupId, Index, Log, Operation, Placed, StorageError, Submission, Term, Ticket};
 use tokio::sync::watch;
 
@@ -345,7 +345,7 @@ impl Transfers {
         let bytes = replica_snapshot::encode(&restored.shard, &restored.runs, &restored.streams, snapshot.index.0);
         let store = state.context.store();
         let path = replica_snapshot::incoming_path(store.dir(), state.id);
-        snapshot::store_at(&**store.fs(), store.dir(), &path, &bytes)
+        background::in_place(|| snapshot::store_at(&**store.fs(), store.dir(), &path, &bytes))
     }
 
     fn receive_full_piece(&mut self, piece: &Bytes, last: bool, state: &ReplicaState) {
@@ -480,6 +480,7 @@ impl Transfers {
         let is_transferring = self.is_catching_up() || self.has_arrived() || self.task.try_lock().is_err();
         // A repair can find the messages of a missing segment in an uncounted one.
         let is_unused = !is_transferring
+            && !state.reader.log().is_stalled()
             && state.has_replayed_log()
             && (was_unused || !(state.is_moving() || state.report_missing_files()));
         let (now, Some(leftovers)) = (state.context.peers().now(), &mut self.leftovers) else { return };

@@ -324,7 +324,7 @@ impl Replica {
                 self.step_down(clients);
                 self.led_in = None;
                 self.captures.iter().filter_map(Weak::upgrade).for_each(|capture| capture.interrupt());
-                self.transfers.install(index, &mut self.state);
+                runtime::background::in_place(|| self.transfers.install(index, &mut self.state));
             }
             other => self.transfers.handle_event(other, &self.state),
         }

@@ -8,9 +8,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use inboxes::{ReplicaInput, ShardInput, wait_for_input};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use replication::{InlineLimits, InlineTurn};
-use runtime::{AbortOnPanic, Mailbox, TurnLoad, YieldPolicy, abort_on_panic, clock};
+use runtime::{AbortOnPanic, Mailbox, TurnLoad, YieldPolicy, abort_on_panic, background, clock};
 use tokio::runtime::Handle;
 use topology::ShardId;
 
@@ -24,13 +24,15 @@ use crate::replica_state::ReplicaState;
 
 /// How often a closing replica checks whether its background work and all backups have ended.
 const DETACH_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// A turn is shorter than this. After a longer wait for the lock, its holder may be waiting for the disk.
+const LONG_LOCK_WAIT: Duration = Duration::from_millis(10);
 
 /// The holder of the lock runs a turn.
 pub(crate) struct SharedTask(Mutex<ShardTask>);
 
 pub(crate) fn with_replica<T>(context: &ShardContext, id: ShardId, call: impl FnOnce(&mut Replica) -> T) -> Option<T> {
     let shared: Arc<dyn Any> = context.table().local_replica(id)?;
-    shared.downcast_ref::<SharedTask>()?.0.lock().replica.as_mut().map(call)
+    shared.downcast_ref::<SharedTask>()?.lock().replica.as_mut().map(call)
 }
 
 /// Runs for as long as the node does.
@@ -54,7 +56,7 @@ impl SharedTask {
     }
 
     pub(crate) fn attach_replica(self: &Arc<Self>, context: &Arc<ShardContext>, id: ShardId, restored: Restored) {
-        let (this, mut task) = (Arc::downgrade(self), self.0.lock());
+        let (this, mut task) = (Arc::downgrade(self), self.lock());
         assert!(task.replica.is_none(), "shard {id} has at most one replica on a node");
         let replica = task.replica.insert(Replica::new(Arc::clone(context), id, restored, this.clone()));
         let disk = Disk::Log(replica.state().reader.clone(), Arc::clone(context.memory()));
@@ -70,7 +72,7 @@ impl SharedTask {
         context.table().send_to_replica(id, ReplicaInput::Flush(done));
         handled.await.ok()?;
         loop {
-            if let ShardTask { replica, clients, .. } = &mut *self.0.lock()
+            if let ShardTask { replica, clients, .. } = &mut *self.lock()
                 && replica.as_mut()?.stop(clients)
             {
                 clients.connections.disk = Disk::Remote;
@@ -80,16 +82,20 @@ impl SharedTask {
         }
     }
 
+    fn lock(&self) -> MutexGuard<'_, ShardTask> {
+        self.0.try_lock_for(LONG_LOCK_WAIT).unwrap_or_else(|| background::in_place(|| self.0.lock()))
+    }
+
     /// Records and returns the deadline for which the task will sleep.
     fn next_wake_up(&self) -> Option<u64> {
-        let mut task = self.0.lock();
+        let mut task = self.lock();
         task.wakes_at_ms = task.replica.as_ref().and_then(Replica::next_timer);
         task.wakes_at_ms
     }
 
     fn turn(&self, mailbox: &Mailbox<ShardInput>) -> TurnLoad {
         // Inputs leave the mailbox under the lock, so that an inline turn cannot overtake them.
-        let (mut task, mut inputs) = (self.0.lock(), Vec::new());
+        let (mut task, mut inputs) = (self.lock(), Vec::new());
         mailbox.take(&mut inputs);
         let items = inputs.len();
         task.turn(inputs);
@@ -132,7 +138,7 @@ impl InlineTurn for SharedTask {
 
 impl Follower for SharedTask {
     fn between_turns(&self, call: &mut dyn FnMut(&mut Transfers, &mut ReplicaState)) {
-        if let Some((transfers, state)) = self.0.lock().replica.as_mut().and_then(Replica::as_follower) {
+        if let Some((transfers, state)) = self.lock().replica.as_mut().and_then(Replica::as_follower) {
             call(transfers, state);
         }
     }

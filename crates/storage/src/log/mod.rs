@@ -410,6 +410,13 @@ impl Log {
         self.shared.at_disk.time()
     }
 
+    /// Whether another write to this disk would probably block for long.
+    pub fn is_stalled(&self) -> bool {
+        /// A working disk completes a sync sooner, even under load.
+        const STALL_TIMEOUT: Duration = Duration::from_secs(1);
+        self.time_at_disk() > STALL_TIMEOUT
+    }
+
     /// What the log takes at the moment.
     pub fn admission(&self) -> Admission {
         if self.shared.stopped.read().is_some() {
