@@ -8,7 +8,7 @@ use amq_protocol::protocol::{BasicProperties, confirm};
 use tempfile::TempDir;
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::load::Books;
-use warrenmq_tests::methods::{channel_close, consume, publish, queue_declare};
+use warrenmq_tests::methods::{channel_close, consume, publish, qos, queue_declare};
 use warrenmq_tests::power::{Failure, environment, shim, skipped};
 use warrenmq_tests::random::Random;
 use warrenmq_tests::{Wire, With, eventually};
@@ -187,13 +187,12 @@ fn a_node_whose_disk_hangs_answers_clients_after_it_is_offered_a_snapshot() {
         cluster.node(0).log().contains("receiving a snapshot from the leader")
     });
     eventually("the alarm is set", || cluster.node(0).log().contains("frozen disk alarm set"));
-    // A publish on this node can wait for the metadata, which needs the disk. Opening a channel needs only a worker.
-    for channel in 2..102 {
+    // Most requests can wait for the metadata, which needs the disk. This one needs only a worker.
+    for _ in 0..100 {
         tag += 1;
         other.publish("", "load", "kept").all_confirmed(tag..=tag);
-        own.open_channel(channel);
+        own.call(qos(1));
     }
-    own.on(1);
     fs::remove_file(&hanging).expect("the test's own file");
     cluster.is_whole();
     own.has_ready("load", 100);
