@@ -43,6 +43,11 @@ const EXCESS_DIVISOR: u64 = 4;
 const ROUTES_DIVISOR: u64 = 16;
 /// Their limit under a high watermark. Each listing of channels copies them.
 const MAX_ROUTE_BYTES: u64 = 64 << 20;
+/// The extensions of all publish windows take at most this fraction of the watermark, and of the room on the fullest disk. Messages in
+/// flight still arrive after an alarm is set.
+const WINDOW_DIVISOR: u64 = 16;
+/// Their limit on a large node. A Raft group accepts no more uncommitted bytes.
+const MAX_WINDOW_BYTES: u64 = 64 << 20;
 /// The most background reads for stream consumers at a time. That many keep a disk busy, and their results take about 16 MiB.
 const MAX_STREAM_READS: usize = 32;
 /// The disk must have room for this many log files besides the stored messages. The log needs two files, a quarter for its reserve and a
@@ -96,6 +101,12 @@ pub struct Alarms {
     read_ahead_bytes: Arc<AtomicU64>,
     /// The sum of all [`Reservation`]s of routes.
     route_bytes: Arc<AtomicU64>,
+    /// The sum of all [`Reservation`]s that extend publish windows.
+    window_bytes: Arc<AtomicU64>,
+    /// Their limit at the last check.
+    window_limit_bytes: AtomicU64,
+    /// The round-trip time between the nodes at the last check.
+    round_trip_ms: AtomicU64,
     retained_searches: Arc<()>,
     stream_reads: Arc<Semaphore>,
     stream_scans: Arc<Semaphore>,
@@ -177,6 +188,9 @@ impl Alarms {
             spooled_blocks: Arc::default(),
             read_ahead_bytes: Arc::default(),
             route_bytes: Arc::default(),
+            window_bytes: Arc::default(),
+            window_limit_bytes: AtomicU64::new(0),
+            round_trip_ms: AtomicU64::new(0),
             retained_searches: Arc::default(),
             stream_reads: Arc::new(Semaphore::new(MAX_STREAM_READS)),
             stream_scans: Arc::new(Semaphore::new(std::thread::available_parallelism().map_or(1, usize::from))),
@@ -390,6 +404,28 @@ impl Alarms {
         Reservation::within(limit.min(MAX_ROUTE_BYTES), &self.route_bytes, bytes)
     }
 
+    /// Lets a publisher have `bytes` more in flight. It returns `None` if memory or disk space is short.
+    pub fn reserve_window(&self, bytes: u64) -> Option<Reservation> {
+        Reservation::within(self.window_limit_bytes.load(Ordering::Relaxed), &self.window_bytes, bytes)
+    }
+
+    /// The round-trip time between the nodes, in milliseconds.
+    pub fn round_trip_ms(&self) -> u64 {
+        self.round_trip_ms.load(Ordering::Relaxed)
+    }
+
+    /// Updates the inputs of the publish windows.
+    fn check_windows(&self, is_memory_near: bool) {
+        let peers = self.shards.peers();
+        let rooms = peers.room_for_moves(self.settings.disk_free_limit_bytes.bytes());
+        let rooms = rooms.into_iter().filter(|(member, _)| !peers.is_standby(*member)).map(|(_, room)| room);
+        let room = rooms.fold(self.settings.memory_high_watermark_bytes.bytes(), u64::min);
+        let is_short = is_memory_near || self.block_publishers();
+        let limit = if is_short { 0 } else { MAX_WINDOW_BYTES.min(room / WINDOW_DIVISOR) };
+        self.window_limit_bytes.store(limit, Ordering::Relaxed);
+        self.round_trip_ms.store(peers.round_trip_ms(), Ordering::Relaxed);
+    }
+
     /// Each MQTT connection with a long search for retained messages holds a clone, so that the searches can divide their CPU time.
     pub fn retained_searches(&self) -> &Arc<()> {
         &self.retained_searches
@@ -421,6 +457,7 @@ impl Alarms {
             self.connections.tell_all(|| Event::Alarm);
         }
         let (disk_is_short, is_disk_near) = self.check_disk();
+        self.check_windows(is_near);
         if !self.block_publishers() {
             self.disconnected_bytes.store(0, Ordering::Relaxed);
         }

@@ -1,13 +1,13 @@
 //! The reasons for which a session takes no input.
 
+use node::Alarms;
+
 use crate::context::Context;
 use crate::output::Output;
+use crate::publish_window::PublishWindow;
 use crate::publishing::Publishing;
 use crate::request::AlarmPolicy;
 
-/// The bytes of a connection that its shards have not applied yet, at which the socket is no longer read. This slows publishers to
-/// the pace of their queues. Two full reads keep a shard busy while the next one is prepared.
-const MAX_IN_FLIGHT_BYTES: usize = 1024 * 1024;
 /// What a deadlocked client may publish, as a multiple of the deliveries that wait for it. A result can be larger than its job.
 pub const GRACE_FACTOR: usize = 4;
 
@@ -17,14 +17,14 @@ pub(crate) struct Backpressure {
     awaited_channel: Option<u16>,
     /// The running requests to backends and other nodes that the input waits for.
     background_requests: u32,
-    in_flight_bytes: usize,
+    window: PublishWindow,
     /// The client tried to publish during a resource alarm.
     is_blocked: bool,
     /// The bytes that the client may still publish during a memory alarm. It is set until the client has read its deliveries.
     grace_bytes: Option<usize>,
     /// The client hung up while it was blocked. Its remaining input uses the node's allowance for such clients.
     is_disconnected: bool,
-    /// The client has hung up, so the socket's receive buffer bounds its remaining input. [`MAX_IN_FLIGHT_BYTES`] does not apply.
+    /// The client has hung up, so the socket's receive buffer bounds its remaining input. The publish window does not apply.
     is_input_complete: bool,
     client: ClientState,
 }
@@ -55,7 +55,7 @@ impl Backpressure {
 
     #[inline]
     fn is_backlogged(&self, cx: &Context, publishing: &Publishing) -> bool {
-        self.in_flight_bytes >= MAX_IN_FLIGHT_BYTES && !self.is_input_complete || !publishing.has_room(cx)
+        self.window.is_full() && !self.is_input_complete || !publishing.has_room(cx)
     }
 
     pub(crate) fn await_channel(&mut self, channel: u16) {
@@ -81,16 +81,15 @@ impl Backpressure {
         }
     }
 
-    pub(crate) fn sent(&mut self, bytes: usize) {
-        self.in_flight_bytes += bytes;
+    pub(crate) fn sent(&mut self, bytes: usize, alarms: &Alarms) {
+        self.window.sent(bytes, alarms);
         if let Some(grace) = &mut self.grace_bytes {
             *grace = grace.saturating_sub(bytes);
         }
     }
 
     pub(crate) fn applied(&mut self, bytes: usize, publishing: &mut Publishing) {
-        self.in_flight_bytes -= bytes;
-        if self.in_flight_bytes == 0 {
+        if self.window.applied(bytes) {
             publishing.set_idle();
         }
     }

@@ -33,6 +33,7 @@ mod events;
 mod login;
 mod output;
 mod permissions;
+mod publish_window;
 mod publishing;
 mod record;
 mod request;

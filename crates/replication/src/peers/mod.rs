@@ -3,6 +3,7 @@
 mod features;
 mod pause_detector;
 mod requests;
+mod round_trips;
 mod stored_levels;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +27,7 @@ use topology::ExchangeState;
 use self::pause_detector::PauseDetector;
 use self::requests::Requests;
 pub use self::requests::{IncomingRequest, MAX_QUEUED_REQUESTS};
+use self::round_trips::RoundTrips;
 use self::stored_levels::StoredLevels;
 use crate::settings::ClusterSettings;
 use crate::table::ShardTable;
@@ -65,6 +67,8 @@ pub struct PeerState {
     pub(crate) room_bytes: Option<u64>,
     /// The nodes to which it has a link, according to that message. Older releases report none.
     pub(crate) links: Vec<MemberId>,
+    /// The round-trip times of its last clock requests.
+    pub(crate) round_trips: RoundTrips,
     /// When it will be declared dead. `None` while it is up, and after that declaration.
     dead_at: Option<Duration>,
     /// When its last link ended.
@@ -317,6 +321,14 @@ impl Peers {
         self.states.read().iter().filter_map(of_peer).chain([(self.me, self.own_room_bytes())]).collect()
     }
 
+    /// The network round-trip time to the farthest connected node that is no standby, in milliseconds.
+    pub fn round_trip_ms(&self) -> u64 {
+        let standbys = self.standbys.read().clone();
+        let states = self.states.read();
+        let connected = states.iter().filter(|peer| peer.is_up && !standbys.contains(&peer.member));
+        connected.map(|peer| peer.round_trips.network_ms()).max().unwrap_or(0)
+    }
+
     /// The connected nodes that may have issued a direct reply-to key. A key has only a hash of its node, so two can match.
     pub fn issuers_of(&self, key: ReplyKey) -> Vec<MemberId> {
         let is_issuer = |peer: &&PeerState| peer.is_up && key.0.starts_with(&names::node_mark(peer.member));
@@ -411,6 +423,7 @@ impl Peers {
                 free_bytes: None,
                 room_bytes: None,
                 links: Vec::new(),
+                round_trips: RoundTrips::default(),
                 dead_at: None,
                 disconnected_at: Duration::ZERO,
                 running_until: Duration::ZERO,

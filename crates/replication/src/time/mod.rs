@@ -203,6 +203,7 @@ impl ClusterTime {
         // A stop of the cluster time must be noticed first, while the samples are from before it.
         self.update_time();
         let sample = Sample::new(report, clock::monotonic_ms());
+        self.peers.update(from, |peer| peer.round_trips.add(sample.age_ms(sample.received_ms)));
         self.state.lock().add_sample(from, sample);
         self.update_time();
     }

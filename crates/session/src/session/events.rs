@@ -353,7 +353,7 @@ impl Session {
         let mut waiting = self.publishing.end_turn(cx);
         let (mut batches, extra_copies) = (Vec::new(), cx.staging.extra_copies());
         cx.staging.flush(cx.node.shards(), &cx.handle, cx.is_urgent, |sent| {
-            self.backpressure.sent(sent.bytes);
+            self.backpressure.sent(sent.bytes, cx.node.alarms());
             let is_durable = cx.node.shards().table().is_durable(sent.shard);
             self.sent_to.durable |= is_durable;
             self.sent_to.transient |= !is_durable;
