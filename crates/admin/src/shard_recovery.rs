@@ -97,8 +97,15 @@ impl Admin {
     /// can still have a leader.
     async fn most_advanced_replica(&mut self, shard: ShardId) -> Result<Option<(MemberId, ReplicaEnd)>, String> {
         let me = self.node.peers().me();
-        let running = self.node.membership().nodes().into_iter().filter(|node| node.is_running && node.member != me);
-        let running: Vec<_> = running.map(|node| (node.member, node.name)).collect();
+        let others = self.node.membership().nodes().into_iter().filter(|node| node.member != me);
+        let (running, unreachable): (Vec<_>, Vec<_>) = others.partition(|node| node.is_running);
+        if let Some(node) = unreachable.iter().find(|node| self.node.peers().is_reached_by_peer(node.member)) {
+            return Err(format!(
+                "node {} is running, but is not connected to this node. Run the command on a node that reaches it, or stop it",
+                node.name
+            ));
+        }
+        let running: Vec<_> = running.into_iter().map(|node| (node.member, node.name)).collect();
         let mut responses =
             self.ask_nodes(running.clone(), &Request::Replica(ReplicaQuery { shard }), RESPONSE_TIMEOUT).await;
         responses.retain(|(_, response)| !response.is_null());
@@ -169,7 +176,7 @@ impl Admin {
     fn describe_loss(&self, shard: ShardId, survivor: Option<&(MemberId, ReplicaEnd)>) -> String {
         let text = match survivor {
             None => {
-                "No running node has a replica. Its queues keep their definitions and lose all messages.".to_owned()
+                "No connected node has a replica. Its queues keep their definitions and lose all messages.".to_owned()
             }
             Some((member, end)) => {
                 let time = end.written_ms.and_then(|ms| OffsetDateTime::from_unix_timestamp((ms / 1000) as i64).ok());

@@ -504,6 +504,16 @@ fn a_node_that_reaches_only_the_standby_loses_its_exclusive_queues() {
 }
 
 #[test]
+fn a_shard_is_not_recovered_on_a_node_that_cannot_ask_a_running_member() {
+    let (cluster, proxies) = Cluster::start_with_proxies("", |_| {});
+    proxies.sever(0, 2);
+    eventually("the refusal names the member", || {
+        let (_, refusal) = cluster.node(0).ctl_fails(&["recover_shard", "0", "--accept-loss"]);
+        refusal.contains("node c is running, but is not connected to this node")
+    });
+}
+
+#[test]
 fn a_single_node_adds_shards_and_keeps_them() {
     let mut node = Node::start_with("cluster.shards = 20\n");
     await_added_shards(&node, 20);

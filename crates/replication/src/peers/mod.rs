@@ -508,6 +508,11 @@ impl Peers {
         }
     }
 
+    /// Whether a connected node reports a link to this member.
+    pub fn is_reached_by_peer(&self, member: MemberId) -> bool {
+        reported_links(&self.states.read()).any(|linked| linked == member)
+    }
+
     /// Whether an incarnation has ended, as far as this node can tell.
     pub fn has_ended(&self, owner: OwnerNode) -> bool {
         if owner.member == self.me.raw() {
