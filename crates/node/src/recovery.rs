@@ -172,6 +172,25 @@ pub fn begin(settings: &Settings) -> Result<(), StartError> {
     Ok(stored_formation(settings, snapshots)?.begin_recovery(storage::identity::uuid(random))?)
 }
 
+/// Repeats the majority check before the start that completes a recovery. The other members can have returned since [`begin`].
+///
+/// # Errors
+/// They have a majority, or the secret or the certificates cannot be used.
+pub async fn check_majority_is_lost(settings: &Settings) -> Result<(), StartError> {
+    let Some(own) = settings.cluster.as_ref().filter(|own| own.has_links()) else { return Ok(()) };
+    let pending = crate::startup_repair::open_existing(&settings.data_dir).and_then(|(identity, snapshots, _lock)| {
+        let formation = stored_formation(settings, snapshots).ok().filter(StoredFormation::is_recovering)?;
+        Some((MemberId::of(identity.node), formation.former_ids()))
+    });
+    let Some((me, former_ids)) = pending else { return Ok(()) };
+    let listed = own.peers.iter().filter(|(name, _)| *name != own.name).map(|(_, address)| address.clone());
+    let addresses = listed.chain(known_peers(settings).1).filter(|address| !address.is_empty()).collect();
+    if replication::has_majority_without(own, me, &former_ids, addresses).await? {
+        return Err(StartError::MajorityReturned);
+    }
+    Ok(())
+}
+
 pub(crate) fn stored_formation(settings: &Settings, snapshots: Snapshots) -> Result<StoredFormation, StorageError> {
     // The node's name and ID matter only while a cluster forms.
     StoredFormation::load(&ClusterSettings::alone(&settings.node_name), [0; 16], snapshots)

@@ -140,7 +140,7 @@ pub(crate) fn accept_damage_refusal() -> StartError {
     StartError::Links(text.to_owned())
 }
 
-fn open_existing(dir: &Path) -> Option<(Identity, storage::Snapshots, Box<dyn Lock>)> {
+pub(crate) fn open_existing(dir: &Path) -> Option<(Identity, storage::Snapshots, Box<dyn Lock>)> {
     Identity::load(&DiskFs, dir).ok()??;
     // Opening completes an interrupted rejoin, which changes the identity.
     let (snapshots, lock) = durable::open_snapshots(dir).ok()?;

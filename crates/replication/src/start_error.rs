@@ -53,6 +53,12 @@ pub enum StartError {
     /// This node has always run alone, and has to hand over its data to a cluster of the other listed nodes.
     #[error("this node has run alone, and {} has formed another cluster meanwhile. Start this node to hand over its data", .0.node)]
     Provisional(Box<FormerCluster>),
+    /// The recovery of this node would dismiss a working majority.
+    #[error(
+        "`warrenmq recover` was run on this node, but the other members have a majority again, and may have confirmed newer messages. \
+         To keep their data, move this data directory away and start this node with an empty one. To keep only this node's data, stop them first"
+    )]
+    MajorityReturned,
     /// This node cannot take part in its cluster.
     #[error("cluster error: {0}")]
     Cluster(#[from] cluster::ClusterError),

@@ -114,6 +114,10 @@ pub(crate) async fn run(
         joined = reset_guard::join_or_refuse(config, &settings) => joined?,
         () = shutdown.requested() => return Ok(()),
     }
+    tokio::select! {
+        checked = broker::recovery::check_majority_is_lost(&settings) => checked.context("the node cannot start")?,
+        () = shutdown.requested() => return Ok(()),
+    }
     let claimed = || _ = phase.send_replace(Phase::Reading);
     let broker = Broker::start_telling(settings, claimed).map_err(of_broker).context("the node cannot start")?;
     phase.send_replace(Phase::Waiting(Arc::clone(&broker), Need::Majority));

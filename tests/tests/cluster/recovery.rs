@@ -233,6 +233,22 @@ fn a_removed_member_cannot_be_recovered_while_its_former_cluster_runs() {
 }
 
 #[test]
+fn a_recovered_node_does_not_start_beside_a_majority_that_has_returned() {
+    let mut cluster = Cluster::start_with("cluster.full_restart_timeout = 500\n");
+    cluster.is_whole();
+    (0..3).for_each(|number| cluster.kill(number));
+    assert_recovers(&cluster, data_dir(&cluster, 0));
+    cluster.begin_to_start(1);
+    [2, 1].into_iter().for_each(|number| cluster.start_one(number));
+    fill(cluster.node(1), "orders", "quorum", 3);
+    let refusal = Node::try_start(cluster.setup(0).clone()).err().expect("the others have newer data");
+    assert!(refusal.reason().contains("the other members have a majority again"), "{}", refusal.reason());
+    cluster.lose_disk(0);
+    cluster.start_missing();
+    Wire::open(cluster.node(0)).has_ready("orders", 3);
+}
+
+#[test]
 fn a_dismissed_member_does_not_start_while_the_survivor_is_down() {
     let mut cluster = Cluster::start();
     cluster.is_whole();

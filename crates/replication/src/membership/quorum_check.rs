@@ -190,6 +190,25 @@ pub(crate) async fn is_unlisted(credentials: Credentials, local: Local, address:
     matches!(response, Ok(Some(Response { is_member: false, .. })))
 }
 
+/// Whether a node at one of the addresses leads the metadata of one of these clusters, with a majority that does not need `member`.
+///
+/// # Errors
+/// The secret or the certificates cannot be used.
+pub async fn has_majority_without(
+    own: &ClusterSettings,
+    member: MemberId,
+    clusters: &[Id],
+    addresses: BTreeSet<String>,
+) -> Result<bool, StartError> {
+    let (credentials, mut requests) = (Credentials::load(own)?, JoinSet::new());
+    for address in addresses {
+        let request = request(credentials.clone(), temporary_identity(own)?, address, member);
+        requests.spawn(timeout(HANDSHAKE_TIMEOUT, request));
+    }
+    let mut responses = requests.join_all().await.into_iter().flatten().flatten();
+    Ok(responses.any(|it| clusters.contains(&it.cluster) && it.groups.contains(&durable::METADATA.0)))
+}
+
 /// Asks one node. Returns `None` if it is unreachable, or runs an earlier release.
 async fn request(credentials: Credentials, local: Local, address: String, member: MemberId) -> Option<Response> {
     let (socket, own_id) = (credentials.connect(&address).await.ok()?, local.node);
