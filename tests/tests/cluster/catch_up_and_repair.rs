@@ -211,6 +211,25 @@ fn a_truncated_or_missing_log_is_repaired_at_startup() {
 }
 
 #[test]
+fn a_corrupt_node_keeps_its_log_while_the_majority_needs_a_node_that_is_catching_up() {
+    let mut cluster = Cluster::start_with(CONFIG);
+    declare(cluster.node(1));
+    cluster.is_whole();
+    cluster.stop(2);
+    fill(cluster.node(1), 0..150);
+    await_compaction(cluster.node(1));
+    let dir = cluster.node(0).data_dir();
+    cluster.stop(0);
+    flip(&newest_log_file(&dir), 20);
+    cluster.configure(2, "catch_up.max_rate = 1KiB");
+    cluster.start_one(2);
+    cluster.configure(0, "cluster_formation.discovery_retry_limit = 10");
+    let refusal = Node::try_start(cluster.setup(0).clone()).err().expect("only one other node has the messages");
+    assert!(refusal.reason().contains("are still catching up"), "{}", refusal.reason());
+    assert!(!dir.join("quarantine-1").exists());
+}
+
+#[test]
 fn a_corrupt_or_missing_shard_snapshot_is_repaired_at_startup() {
     let mut cluster = compacted_cluster(100);
     restart_with_corruption(&mut cluster, |dir| files(dir, ".snapshot").iter().for_each(|file| flip(file, 20)));

@@ -92,6 +92,11 @@ pub struct GroupView {
 }
 
 impl GroupView {
+    /// On a leader, whether a member has stored all committed entries.
+    pub fn has_committed(&self, member: MemberId) -> bool {
+        self.leader == Some(member) || self.matched.iter().any(|it| it.0 == member && it.1 >= self.committed)
+    }
+
     /// On a leader, the members that have not caught up.
     pub fn lagging_members(&self) -> Vec<MemberId> {
         let is_behind = |matched: Index| matched.0 == 0 || matched.0 + crate::group::CAUGHT_UP < self.committed.0;

@@ -8,16 +8,17 @@
 //! | Request | The byte 3, the member ID (u64) |
 //! | Response | The byte 3, 1 if the member belongs to the cluster (u8), the groups (u32 each) that do not need it, and 2^31 plus the number of shards (u32) |
 //!
-//! A group does not need the member if the responder leads it with a majority without the member, or if the member has no replica of it.
+//! A group does not need the member if the responder leads it and a majority without the member has all its committed entries, or if the
+//! member has no replica of it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cluster::MemberId;
 use cluster::formation::Id;
 use cluster::link::{Inbox, Local, Role};
 use cluster::wire::{Class, PeerMessage, encode_user};
+use cluster::{GroupView, MemberId};
 use storage::{GroupId, Snapshots, StorageError};
 use tokio::io::AsyncReadExt as _;
 use tokio::task::JoinSet;
@@ -46,8 +47,8 @@ pub enum QuorumError {
     /// No node has responded, or none lists this node.
     #[error("no running node confirms that this node is a member of its cluster")]
     NoPeer,
-    /// Some Raft groups have no leader.
-    #[error("the running nodes are not a majority without this node")]
+    /// Some Raft groups have no leader, or a voter that they need is catching up.
+    #[error("the running nodes are not a majority without this node, or are still catching up")]
     NoQuorum,
     /// This node may have committed entries that the cluster lacks.
     #[error("another node runs on an older copy of its data directory")]
@@ -258,7 +259,9 @@ pub(crate) fn quorum_response(groups: &Groups, map: &ShardMap, request: &[u8]) -
     let connected = peers.connected();
     let is_available = |voter: MemberId| voter != member && (voter == peers.me() || connected.contains(&voter));
     let has_quorum = |group: &GroupId| {
-        groups.has_lease(*group) && groups.view(*group).is_some_and(|view| view.configuration.quorum(is_available))
+        // A voter that is catching up can still need an entry of which the member has the only intact copy.
+        let is_complete = |view: GroupView| view.configuration.quorum(|it| is_available(it) && view.has_committed(it));
+        groups.has_lease(*group) && groups.view(*group).is_some_and(is_complete)
     };
     // A node with outdated metadata could name a shard that has moved to the member since.
     let is_elsewhere = |group: GroupId| {
