@@ -115,7 +115,7 @@ pub enum Event {
         /// Which one.
         snapshot: SnapshotId,
     },
-    /// A leader is about to replace these entries of an earlier run. The group waits for `superseded_saved`.
+    /// A leader is about to replace these entries from before a restart. The group waits for `superseded_saved`.
     Superseded {
         /// The first of them.
         first: Index,

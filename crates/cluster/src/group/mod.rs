@@ -175,7 +175,7 @@ pub(crate) struct Group {
     first_election: Option<FirstElection>,
     /// See [`crate::Node::set_assigned_replicas`].
     assigned_replicas: Option<AssignedReplicas>,
-    /// Delays the replacement of those entries until the application has saved them.
+    /// Delays the replacement of entries from before a restart until the application has saved them.
     superseded: superseded::Superseded,
     /// Where the terms began that were elected while a member was absent, oldest first.
     term_starts: Vec<TermStart>,

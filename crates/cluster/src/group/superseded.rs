@@ -1,4 +1,4 @@
-//! Lets the user save entries of an earlier run before a leader replaces them.
+//! Lets the user save entries that predate a restart, of this node or a peer, before a leader replaces them.
 //!
 //! Raft replaces only entries that were never committed. That holds only if no other voter has lost entries, and a member cannot
 //! always tell. A member that does not know of a commit therefore reports such entries, and ignores the leader until they are saved.
@@ -27,9 +27,11 @@ pub struct TermStart {
     pub term: Term,
 }
 
-/// The entries of an earlier run that a leader lacks.
+/// The entries from before a restart that a leader lacks.
 #[derive(Debug, Default)]
 pub(super) struct Superseded {
+    /// The last stored entry when a peer last restarted, or 0. That peer may have acknowledged the entries up to it, and lost them.
+    before_peer_restart: u64,
     /// The lowest index at which a leader is known to have another entry.
     first: Option<u64>,
     /// The terms of received probes that began after the end of this log; at most [`MAX_TERM_STARTS`].
@@ -50,7 +52,26 @@ enum State {
     Saved,
 }
 
+impl Superseded {
+    /// The entries after `last` have been replaced.
+    pub(super) fn truncate(&mut self, last: u64) {
+        self.before_peer_restart = self.before_peer_restart.min(last);
+    }
+}
+
 impl Group {
+    /// A peer has restarted while this member kept running.
+    pub(crate) fn peer_restarted(&mut self) {
+        // The saved range must not grow while it is being written.
+        if self.superseded.state == State::Saving {
+            return;
+        }
+        if self.superseded.state != State::Wanted || self.unconfirmed_end().is_none() {
+            self.superseded = Superseded { state: State::Wanted, ..Superseded::default() };
+        }
+        self.superseded.before_peer_restart = self.raft.raft.raft_log.persisted;
+    }
+
     pub(crate) fn report_superseded(&mut self) {
         if self.superseded.state == State::Unwanted {
             self.superseded.state = State::Wanted;
@@ -96,7 +117,8 @@ impl Group {
     }
 
     fn unconfirmed_end(&self) -> Option<u64> {
-        self.inherited.map(|inherited| inherited.last).filter(|last| *last > self.committed())
+        let last = self.inherited.map_or(0, |inherited| inherited.last).max(self.superseded.before_peer_restart);
+        (last > self.committed()).then_some(last)
     }
 
     /// Oldest first.

@@ -79,9 +79,12 @@ impl Group {
             self.counts.terms_written += 1;
             write.operations.push(self.hard_state());
         }
-        if let (Some(inherited), Some(first)) = (&mut self.inherited, ready.entries().first()) {
-            inherited.last = inherited.last.min(first.index - 1);
-            self.term_starts.retain(|start| start.index.0 < first.index);
+        if let Some(first) = ready.entries().first() {
+            self.superseded.truncate(first.index - 1);
+            if let Some(inherited) = &mut self.inherited {
+                inherited.last = inherited.last.min(first.index - 1);
+                self.term_starts.retain(|start| start.index.0 < first.index);
+            }
         }
         for entry in ready.take_entries() {
             self.append(&entry, &mut write);
@@ -134,6 +137,7 @@ impl Group {
         store.hard.configured_at = super::snapshots::configured_at(snapshot);
         store.restart(index, term);
         self.inherited = None;
+        self.superseded.truncate(0);
         self.pending.clear();
         self.configuration_write = None;
         self.emitted = index;

@@ -318,6 +318,12 @@ impl Node {
         }
     }
 
+    /// A peer has restarted, and may have lost entries that it had acknowledged. Asks for [`Event::Superseded`] before a leader replaces
+    /// any entry that is stored now.
+    pub fn peer_restarted(&self) {
+        self.groups.values().for_each(|group| group.lock().peer_restarted());
+    }
+
     /// Answers [`Event::Superseded`]. After a failure, the event is repeated.
     pub fn superseded_saved(&mut self, group: GroupId, is_saved: bool) {
         self.with_group(group, |group, _| group.superseded_saved(is_saved));

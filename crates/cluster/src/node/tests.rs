@@ -52,6 +52,7 @@ struct Lied {
     led: bool,
     failed: bool,
     committed: u64,
+    superseded: Option<(Index, Index)>,
 }
 
 impl Lied {
@@ -77,7 +78,7 @@ impl Lied {
         let mut node = Node::open(members[0], config, log.clone(), &[start], now).unwrap();
         node.link_up(members[1], now);
         let rng = SimRng::new(seed);
-        Lied { node, writer, log, reports, now, rng, led: false, failed: false, committed: 0 }
+        Lied { node, writer, log, reports, now, rng, led: false, failed: false, committed: 0, superseded: None }
     }
 
     /// A number that is near what the node knows, most of the time.
@@ -199,6 +200,7 @@ impl Lied {
                     }
                     Event::Leading { .. } => self.led = true,
                     Event::Failed(_) => self.failed = true,
+                    Event::Superseded { first, last } => self.superseded = Some((first, last)),
                     Event::SnapshotOffered { snapshot } => {
                         self.node.accept_snapshot(group, snapshot, 0, Bytes::new(), self.now);
                     }
@@ -397,6 +399,22 @@ fn entries_that_may_be_committed_are_replaced_only_if_no_member_of_the_group_was
         follower.hear_append(3, (2, 2), 2);
         assert_eq!((follower.failed, follower.log.term(GROUP, Index(3))), (is_restored, Some(Term(term))));
     }
+}
+
+#[test]
+fn a_running_follower_saves_the_entries_from_before_a_restart_of_a_peer() {
+    let mut follower = Lied::follower(2);
+    for term in [3, 4] {
+        follower.node.peer_restarted();
+        follower.hear_append(term, (2, 2), 2);
+        assert_eq!(follower.superseded.take(), Some((Index(3), Index(3))));
+        assert_eq!(follower.log.term(GROUP, Index(3)), Some(Term(term - 1)), "the entry stays until it is saved");
+        follower.node.superseded_saved(GROUP, true);
+        follower.hear_append(term, (2, 2), 2);
+        assert_eq!(follower.log.term(GROUP, Index(3)), Some(Term(term)));
+    }
+    follower.hear_append(5, (2, 2), 2);
+    assert_eq!((follower.superseded, follower.log.term(GROUP, Index(3))), (None, Some(Term(5))), "no further restart");
 }
 
 #[test]

@@ -169,6 +169,9 @@ impl RestartGuard {
             let node = peer.map_or_else(|| member.to_string(), |peer| peer.name);
             tracing::warn!(node, "a peer runs on an older copy of its data directory");
         }
+        if self.histories.shows_restart(from.raw(), histories, is_member) {
+            self.groups.inspect(Node::peer_restarted);
+        }
         self.groups.inspect(|node| self.watch_superseded(node));
         let restored = self.histories.restored_peers();
         if !restored.is_empty() {

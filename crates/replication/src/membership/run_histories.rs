@@ -37,6 +37,8 @@ struct State {
     /// The peers that contradict `previous`. The snapshot is not updated while one does, so that a restart detects the same.
     restored: BTreeSet<u64>,
     is_unsaved: bool,
+    /// The latest history of each other member that any peer has announced in this run.
+    latest: Histories,
 }
 
 impl RunHistories {
@@ -90,7 +92,7 @@ impl RunHistories {
         is_member: impl Fn(u64) -> bool,
     ) -> Vec<u64> {
         let mut state = self.state.lock();
-        let State { previous, current, restored, is_unsaved } = &mut *state;
+        let State { previous, current, restored, is_unsaved, .. } = &mut *state;
         if let Some(&(_, history)) = histories.iter().find(|(member, _)| *member == sender) {
             let before = current.insert(sender, history);
             *is_unsaved |= before != Some(history);
@@ -112,6 +114,25 @@ impl RunHistories {
             .map(|(member, _)| *member)
             .filter(|member| restored.insert(*member))
             .collect()
+    }
+
+    /// Whether the histories in a status message show that a member has restarted during this run.
+    pub(crate) fn shows_restart(
+        &self,
+        sender: u64,
+        histories: &[(u64, RunHistory)],
+        is_member: impl Fn(u64) -> bool,
+    ) -> bool {
+        let (latest, mut has_restarted) = (&mut self.state.lock().latest, false);
+        latest.retain(|member, _| is_member(*member));
+        for &(member, history) in histories.iter().filter(|(member, _)| *member != self.me && is_member(*member)) {
+            let known = latest.entry(member).or_insert(history);
+            // A report about a third node can be out of date.
+            if member == sender || history.starts > known.starts || history.contradicts(known) {
+                has_restarted |= std::mem::replace(known, history) != history;
+            }
+        }
+        has_restarted
     }
 
     /// Deletes what a peer has announced in this run.
