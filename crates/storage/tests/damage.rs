@@ -365,6 +365,18 @@ fn a_segment_cut_in_its_index_is_whole_and_one_cut_in_its_messages_is_damaged() 
 }
 
 #[test]
+fn a_corrupt_length_in_a_segment_costs_one_message() {
+    let (files, model) = make(false);
+    let path = files.in_dir("segments", "segment").pop().unwrap();
+    // The first record follows the header, and starts with its length.
+    for byte in 64..68 {
+        let (store, _, _) = files.change(&path, |bytes| bytes[byte] ^= 4).open_in_memory().unwrap();
+        let read = |queue| store.segments.read_queue(GROUP, QueueKey(queue), 0, u64::MAX).unwrap().len();
+        assert_eq!((0..3).map(read).sum::<usize>(), model.entries.len() - 1, "byte {byte}");
+    }
+}
+
+#[test]
 fn a_flipped_bit_in_a_segment_never_reaches_a_reader() {
     let (files, model) = make(false);
     let path = files.in_dir("segments", "segment").pop().unwrap();

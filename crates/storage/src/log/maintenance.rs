@@ -212,7 +212,7 @@ impl Log {
                     Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
                     renamed => renamed.map_err(StorageError::io("rename", &file.path))?,
                 }
-                tracing::warn!(file = %aside.display(), "quarantined a corrupt write-ahead log file that is no longer needed; you can delete it");
+                tracing::warn!(file = %aside.display(), "quarantined a corrupt write-ahead log file that is no longer needed; unless it was repaired, check it with `warrenmq salvage` before you delete it");
                 continue;
             }
             // To be used again it has to be opened, for which there may be no descriptor left.

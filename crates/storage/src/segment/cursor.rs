@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{
     Message,
-    format::{SEGMENT_RECORD_BYTES, SegmentRecord},
+    format::{POINT_SPACING, SEGMENT_RECORD_BYTES, SegmentRecord},
     references::{self, Extent, Reference},
 };
 use crate::{
@@ -20,6 +20,9 @@ use crate::{
 pub(super) const READ_AHEAD_BYTES: u32 = 256 << 10;
 /// A gap of up to this many bytes between two messages is read with them, to save a system call.
 pub(super) const GAP_BYTES: u32 = 4 << 10;
+
+/// The most offsets whose checksum a search tests. Each zeroed 4 KiB block has 170 candidates.
+const MAX_CANDIDATES: usize = 4096;
 
 /// A message that a cursor has reached. A referenced body is read only when [`Cursor::load`] asks for it.
 pub(super) struct Item {
@@ -122,6 +125,30 @@ impl Cursor {
     /// Where the next record starts, if the length of the one at the offset is intact.
     pub(super) fn behind(&self) -> Option<u32> {
         self.offset.checked_add(u32::try_from(self.record_length()?).ok()?).filter(|&behind| behind <= self.end)
+    }
+
+    /// The first intact record after the corrupt one at `corrupt`, and before the index point `point`.
+    ///
+    /// A body can contain bytes that look like a record. A candidate therefore counts only if the lengths from it on lead to the point.
+    pub(super) fn search(&mut self, corrupt: u32, point: u32) -> Result<Option<u32>, StorageError> {
+        // A record that starts later than that has its own point.
+        let starts = (point - corrupt).min(POINT_SPACING) as usize;
+        let headers = self.read(corrupt, starts + SEGMENT_RECORD_BYTES)?.bytes;
+        let mut leads_to_point = vec![false; starts];
+        for start in (1..starts).rev() {
+            let end = headers.get(start..).and_then(SegmentRecord::length_of).map(|length| start + length);
+            leads_to_point[start] =
+                end.is_some_and(|end| end == (point - corrupt) as usize || leads_to_point.get(end) == Some(&true));
+        }
+        for start in (1..starts).filter(|start| leads_to_point[*start]).take(MAX_CANDIDATES) {
+            self.offset = corrupt + start as u32;
+            self.fill(SEGMENT_RECORD_BYTES)?;
+            self.fill(self.record_length().unwrap_or(SEGMENT_RECORD_BYTES))?;
+            if SegmentRecord::decode(self.records.from(self.offset).unwrap_or_default(), self.segment).is_ok() {
+                return Ok(Some(self.offset));
+            }
+        }
+        Ok(None)
     }
 
     fn record_length(&self) -> Option<usize> {

@@ -411,7 +411,7 @@ impl Shared {
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
                 renamed => renamed.map_err(StorageError::io("rename", path))?,
             }
-            tracing::warn!(file = %aside.display(), "quarantined a corrupt segment that is no longer needed; you can delete it");
+            tracing::warn!(file = %aside.display(), "quarantined a corrupt segment that is no longer needed; unless it was repaired, check it with `warrenmq salvage` before you delete it");
             return Ok(());
         }
         self.fs.remove(&path).map_err(StorageError::io("remove", path))

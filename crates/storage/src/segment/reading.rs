@@ -178,8 +178,7 @@ impl Shared {
 
     /// The next item of an intact record. If corrupt records were skipped, `corruption` holds the first error afterwards.
     ///
-    /// The record after a corrupt one is found by that one's length, or at the next point of the index, which is at most
-    /// [`super::format::POINT_SPACING`] bytes later.
+    /// The record after a corrupt one is found by that one's length, by a search, or at the next point of the index.
     pub(super) fn next_item(
         &self,
         cursor: &mut Cursor,
@@ -191,10 +190,14 @@ impl Shared {
         }
         let (mut at, mut behind) = (cursor.offset, cursor.behind());
         loop {
-            cursor.offset = behind.take().unwrap_or_else(|| {
-                at = self.point_after(cursor.segment, at).map_or(cursor.end, |point| point.min(cursor.end));
-                at
-            });
+            cursor.offset = match behind.take() {
+                Some(behind) => behind,
+                None => {
+                    let point = self.point_after(cursor.segment, at).map_or(cursor.end, |point| point.min(cursor.end));
+                    at = cursor.search(at, point)?.unwrap_or(point);
+                    at
+                }
+            };
             match cursor.next() {
                 Err(error) if error.damage().is_some() => self.note_skipped(cursor.segment, error, corruption),
                 other => return other,
