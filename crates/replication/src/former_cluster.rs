@@ -13,6 +13,8 @@ pub struct FormerCluster {
     pub is_recovered: bool,
     /// This node has had peers in the cluster that it leaves, so it can have their messages.
     pub leaves_peers: bool,
+    /// This node must leave its provisional cluster first. The founder of that cluster hands over the data.
+    pub leaves_first: bool,
     pub(crate) id: Id,
     /// The names and addresses of its nodes.
     pub(crate) contacts: Vec<(Box<str>, Box<str>)>,

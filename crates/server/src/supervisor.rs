@@ -85,6 +85,8 @@ pub(crate) struct Supervisor {
     listeners: OnceLock<[Vec<ListenAddress>; 2]>,
     /// A broker of this process has run as a cluster member. `accept_damage` then no longer applies, because a member refuses it.
     was_member: AtomicBool,
+    /// The node has failed to leave its provisional cluster. Each attempt closes the client connections, so this process makes no other.
+    has_failed_to_leave: AtomicBool,
     /// Locked while a command runs.
     state: Mutex<State>,
     /// Locked during `join_cluster`, which can stop and start the broker. Locked before `state`.
@@ -139,6 +141,7 @@ pub(crate) async fn run(
         phase,
         listeners,
         was_member: AtomicBool::new(false),
+        has_failed_to_leave: AtomicBool::new(false),
         state,
         joining: Mutex::default(),
         cli_listener: Mutex::default(),

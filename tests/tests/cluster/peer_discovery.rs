@@ -345,8 +345,8 @@ fn nodes_use_grpc_if_the_etcd_gateway_is_disabled_and_skip_a_failing_member() {
     nodes[0].ctl_ok(&["await_online_nodes", "2", "-t", "30"]);
 }
 
-/// The setup of a node in a list of three. It waits 10 ms for its peers.
-fn listed(directory: &Path, addresses: &[std::net::SocketAddr; 3], number: usize) -> Setup {
+/// The setup of a listed node. It waits 10 ms for its peers.
+fn listed(directory: &Path, addresses: &[std::net::SocketAddr], number: usize) -> Setup {
     let mut config = format!(
         "cluster_formation.discovery_retry_limit = 1\ncluster_formation.discovery_retry_interval = 10\n\
          cluster.listen = {}\nlog.file = node.log\n",
@@ -370,6 +370,52 @@ fn listed_nodes_that_start_one_at_a_time_form_one_cluster() {
         Wire::open(node).call(queue_declare("q").with(|m| m.passive = true));
         node.ctl_ok(&["await_online_nodes", "3", "-t", "30"]);
         eventually("no node is reported as missing", || missing_nodes() == 0);
+    }
+}
+
+#[test]
+fn a_provisional_minority_of_two_nodes_hands_over_its_messages_once() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let addresses = [(); 5].map(|()| free_address());
+    let listed = |number| {
+        let mut setup = listed(directory.path(), &addresses, number);
+        setup.config.get_or_insert_default().push_str("cluster.full_restart_timeout = 500\n");
+        setup
+    };
+    let publish = |node: &Node| {
+        let mut client = Wire::open(node);
+        client.call(queue_declare("q").with(|m| m.durable = true));
+        client.call(amq_protocol::protocol::confirm::Select::default());
+        client.publish("", "q", "message");
+        client.all_confirmed(1..=1);
+    };
+    let await_complete = |node: &Node, members: usize| {
+        eventually("all members have all data", || {
+            String::from_utf8_lossy(&node.ctl(&["cluster_status"]).stdout).matches("has all data").count() == members
+        });
+    };
+    let mut nodes = [0, 1, 2, 3, 4].map(|number| Node::start_as(listed(number)));
+    await_complete(&nodes[0], 5);
+    publish(&nodes[0]);
+    await_complete(&nodes[0], 5);
+    nodes.iter_mut().for_each(Node::kill);
+
+    let wiped = [3, 1].map(|number| {
+        std::fs::remove_dir_all(nodes[number].data_dir()).expect("the data directory exists");
+        Node::start_as(listed(number))
+    });
+    await_complete(&wiped[0], 2);
+    wiped.iter().for_each(publish);
+
+    let returning = [0, 2, 4].map(|number| Starting::begin(listed(number)));
+    let returned = returning.map(|node| node.end().expect("it starts"));
+    eventually("the queue has the messages of both clusters", || {
+        returned[0].ctl_ok(&["list_queues", "name", "messages"]).contains("q\t3")
+    });
+    await_complete(&returned[0], 5);
+    for node in &wiped {
+        node.ctl_ok(&["await_startup"]);
+        Wire::open(node).has_ready("q", 3);
     }
 }
 

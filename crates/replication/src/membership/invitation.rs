@@ -51,6 +51,7 @@ impl FormerCluster {
             is_member,
             is_recovered: false,
             leaves_peers: false,
+            leaves_first: false,
             id,
             contacts,
             has_met_peers,
@@ -59,18 +60,35 @@ impl FormerCluster {
     }
 
     /// Whether `own` has to join this cluster. Of two nodes that have always run alone and list each other, at most one gives way. A node
-    /// that has had peers is not provisional, even if it is the last member of its cluster. Neither is one that was given its list later.
+    /// whose cluster has had a majority of its node list is not provisional, even if it is the last member. Neither is one that was given
+    /// its list later.
     fn takes_precedence_over(&self, own: &Membership) -> bool {
         let is_unused = own.is_unused.load(Ordering::Acquire);
         let is_listed = own.lists(&self.node);
         match (self.has_met_peers, own.peers.has_met_peers()) {
             (true, _) if is_unused => true,
             (true, false) => self.is_member || is_listed && own.formation.is_formed_without_peers(),
-            (_, true) => false,
+            (true, true) => self.dissolves_minority(own),
+            (false, true) => false,
             (false, false) => {
                 is_listed && own.formation.is_formed_without_peers() && self.node < own.peers.settings().name
             }
         }
+    }
+
+    /// Whether it is the turn of `own` to leave a provisional minority for this cluster.
+    ///
+    /// The members leave one at a time, as with `reset`, so the founder has all confirmed messages in the end. It then hands them over.
+    fn dissolves_minority(&self, own: &Membership) -> bool {
+        let Some(founder) = own.founder_of_minority() else { return false };
+        // The minority serves clients, so it gives way only to a cluster that does so too.
+        if self.may_be_outdated || membership(&self.contacts, &founder) != Some(true) {
+            return false;
+        }
+        let (others, name) = (own.others(), &own.peers.settings().name);
+        // A removed member stays connected until it has learned of its removal.
+        let is_settled = own.peers.connected().len() == others.len();
+        is_settled && others.iter().all(|other| *name != founder && (*other == founder || other < name))
     }
 
     /// Makes the node of an empty data directory join this cluster when it starts.
@@ -84,7 +102,7 @@ impl FormerCluster {
 }
 
 impl Membership {
-    /// Returns when this node is the only member of its cluster, and a member of another cluster that lists it connects.
+    /// Returns when this node's cluster is provisional, and a member of another cluster that lists it connects.
     pub async fn former_cluster(&self) -> FormerCluster {
         self.await_former_cluster(false).await
     }
@@ -96,8 +114,17 @@ impl Membership {
 
     /// Whether a caller from another cluster can claim this node.
     pub(crate) fn is_looking_for_former_cluster(&self) -> bool {
-        let most_members = if self.is_unused.load(Ordering::Acquire) { usize::MAX } else { 1 };
-        self.former_cluster.receiver_count() > 0 && (1..=most_members).contains(&self.peers.members().len())
+        let members = self.peers.members().len();
+        self.former_cluster.receiver_count() > 0
+            && members > 0
+            && (members == 1 || self.is_unused.load(Ordering::Acquire) || self.founder_of_minority().is_some())
+    }
+
+    /// The node that has created this cluster alone, if the cluster has never had a majority of the node list.
+    fn founder_of_minority(&self) -> Option<String> {
+        // The levels of removed members stay known.
+        let nodes = self.peers.members().len().max(self.peers.known_levels().len() + 1);
+        (2 * nodes <= self.peers.settings().peers.len()).then(|| self.formation.sole_founder())?
     }
 
     /// Whether this node is about to leave its cluster for another one. No node may join it or give way to it any more.
@@ -108,6 +135,8 @@ impl Membership {
     /// Reports a caller's cluster to the subscriber if this node has to join it. Returns whether it did.
     pub(crate) fn offer_former_cluster(&self, former: FormerCluster) -> bool {
         let gives_way = former.takes_precedence_over(self) && self.check_claim(&former);
+        let leaves_first = gives_way && !self.others().is_empty() && former.dissolves_minority(self);
+        let former = FormerCluster { leaves_first, ..former };
         gives_way.then(|| self.former_cluster.send_replace(Some(former))).is_some()
     }
 

@@ -314,8 +314,8 @@ impl Membership {
                 is_member: true,
                 is_recovered: true,
                 leaves_peers: false,
+                leaves_first: false,
                 id: recovered,
-
                 contacts: self.formation.contacts(),
                 has_met_peers: true,
                 may_be_outdated: false,

@@ -47,6 +47,8 @@ pub struct StoredFormation {
     agreements: Mutex<Vec<Agreement>>,
     /// A pending request from [`Self::form_without_peers`].
     may_found_alone: AtomicBool,
+    /// The last peer that has announced a cluster of which it is the only founder, and that cluster.
+    sole_founder: Mutex<Option<(String, Id)>>,
 }
 
 enum State {
@@ -167,7 +169,8 @@ impl StoredFormation {
             },
         };
         let (state, may_found_alone) = (Mutex::new(state), AtomicBool::new(false));
-        Ok(Self { own, list, searches_first, snapshots, state, agreements: Mutex::default(), may_found_alone })
+        let (agreements, sole_founder) = Default::default();
+        Ok(Self { own, list, searches_first, snapshots, state, agreements, may_found_alone, sole_founder })
     }
 
     /// Restores a lost record from its previous generation, or from `log` if the node is the only member. A node that has Raft state
@@ -301,6 +304,11 @@ impl StoredFormation {
                 agreements.push(agreement.clone());
             }
         }
+        if let Standing::Member(cluster) = announcement.standing
+            && Agreement::of(vec![announcement.founder.clone()]).cluster == cluster
+        {
+            *self.sole_founder.lock() = Some((announcement.founder.name.clone(), cluster));
+        }
         if let State::Forming(formation) = &mut *self.state.lock() {
             formation.heard(announcement);
         }
@@ -360,6 +368,14 @@ impl StoredFormation {
     pub fn is_formed_without_peers(&self) -> bool {
         let record = self.snapshots.load(NAME).ok().flatten();
         record.is_some_and(|record| record.generation == 1 && record.contents.first() == Some(&FOUNDED))
+    }
+
+    /// The node that has created this cluster alone: this node after [`Self::form_without_peers`], or a peer that has connected in
+    /// this run. A recovered cluster has none.
+    pub(crate) fn sole_founder(&self) -> Option<String> {
+        let peer = self.sole_founder.lock().clone();
+        let peer = peer.filter(|(_, cluster)| *cluster == self.cluster_id());
+        peer.map(|(name, _)| name).or_else(|| self.is_formed_without_peers().then(|| self.own.name.clone()))
     }
 
     /// What the founders of a cluster agreed to, if this node is one of them.

@@ -3,9 +3,10 @@
 //! Such a node may know no peers, but they know it: they connect to its address four times a second. A node that starts with an empty data
 //! directory and a shared secret therefore listens first, and rejoins if a cluster names it as a member. If none does, it founds a provisional
 //! cluster and leaves a marker file. A cluster that names it later was unreachable at that time. The node then joins that cluster, and
-//! [hands over](crate::handover) its data.
+//! [hands over](crate::handover) its data. Nodes that have joined the provisional cluster leave it before that.
 
 use std::path::Path;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -141,7 +142,7 @@ impl Supervisor {
 
     /// Returns when another cluster lists the running node as a member.
     pub(super) async fn claimed(&self, broker: &Broker) -> Claim {
-        if !self.was_founded_on_empty_disk() {
+        if !self.was_founded_on_empty_disk() || self.has_failed_to_leave.load(Ordering::Relaxed) {
             return std::future::pending().await;
         }
         Claim(broker.node().membership().former_cluster().await)
@@ -164,6 +165,9 @@ impl Supervisor {
         }
         // Another node may have joined in the meantime, and would be left with the data and without a majority.
         let is_awaiting = broker::is_awaiting_nodes(&self.config.data_dir)?;
+        if former.leaves_first && !is_awaiting && matches!(*state, State::Stopped(_)) {
+            return self.leave_minority(&mut state, former).await;
+        }
         if !matches!(&*state, State::Stopped(stored) if is_awaiting || stored.others.is_empty()) {
             return Ok(());
         }
@@ -201,6 +205,25 @@ impl Supervisor {
         }
         *state = State::Stopped(Stored::EMPTY);
         remove_marker(dir);
+        self.rejoin(former)
+    }
+
+    /// Removes a stopped node from a provisional cluster that has other members, and prepares it for joining `former`.
+    async fn leave_minority(&self, state: &mut State, former: &FormerCluster) -> anyhow::Result<()> {
+        tracing::warn!(
+            node = former.node,
+            "this node is in a provisional cluster, but another cluster has a majority: leaving to join that one"
+        );
+        // Commands report that the node is starting.
+        self.phase.send_replace(Phase::Beginning);
+        let _end = End(self.phase.clone());
+        if let Err(error) = self.leave().await {
+            self.has_failed_to_leave.store(true, Ordering::Relaxed);
+            tracing::error!("cannot leave the provisional cluster: {error:#}; restart this node to retry");
+            return Ok(());
+        }
+        self.retire("rejoining")?;
+        *state = State::Stopped(Stored::EMPTY);
         self.rejoin(former)
     }
 }
