@@ -4,6 +4,7 @@
 //! of every Raft group and removes the other members from the metadata. It admits no node until that is done, so an interrupted start
 //! can safely repeat all of it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -184,7 +185,21 @@ pub async fn check_majority_is_lost(settings: &Settings) -> Result<(), StartErro
     });
     let Some((me, former_ids)) = pending else { return Ok(()) };
     let listed = own.peers.iter().filter(|(name, _)| *name != own.name).map(|(_, address)| address.clone());
-    let addresses = listed.chain(known_peers(settings).1).filter(|address| !address.is_empty()).collect();
+    let mut addresses: BTreeSet<_> = listed.chain(known_peers(settings).1).collect();
+    // With this option, opening the log would discard corrupt entries before the start can report them.
+    let copy = if settings.accept_damage { None } else { inspect(settings).ok() };
+    addresses.extend(copy.iter().flat_map(|copy| &copy.members).filter(|it| it.id != me).map(|it| it.address.clone()));
+    addresses.remove("");
+    // A majority can be running without a leader, for example during its wait after a restart.
+    if let Some((metadata, cluster)) = copy.as_ref().and_then(|copy| copy.groups.first()).zip(former_ids.first()) {
+        let running = replication::running_nodes(own, *cluster, addresses.iter().cloned().collect(), &[]).await;
+        let voters = &metadata.configuration.voters;
+        if 2 * running.iter().flatten().filter(|node| node.has_data && voters.contains(&node.id)).count() > voters.len()
+        {
+            return Err(StartError::MajorityReturned);
+        }
+    }
+    // The members can have changed since this copy was written.
     if replication::has_majority_without(own, me, &former_ids, addresses).await? {
         return Err(StartError::MajorityReturned);
     }

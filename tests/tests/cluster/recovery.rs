@@ -249,6 +249,40 @@ fn a_recovered_node_does_not_start_beside_a_majority_that_has_returned() {
 }
 
 #[test]
+fn a_recovered_node_does_not_start_beside_a_majority_that_has_no_leader_yet() {
+    let mut cluster = Cluster::start_with("cluster.full_restart_timeout = 600000\n");
+    cluster.is_whole();
+    (0..3).for_each(|number| cluster.kill(number));
+    assert_recovers(&cluster, data_dir(&cluster, 0));
+    for number in [1, 2] {
+        cluster.begin_to_start(number);
+        eventually("the node listens for peers", || std::net::TcpStream::connect(cluster.address(number)).is_ok());
+    }
+    let refusal = Node::try_start(cluster.setup(0).clone()).err().expect("the others can have newer data");
+    assert!(refusal.reason().contains("the other members have a majority again"), "{}", refusal.reason());
+}
+
+#[test]
+fn a_recovered_node_does_not_stop_a_majority_that_kept_serving() {
+    let mut cluster = Cluster::start_with("cluster.full_restart_timeout = 500\n");
+    cluster.is_whole();
+    (0..3).for_each(|number| cluster.kill(number));
+    assert_recovers(&cluster, data_dir(&cluster, 0));
+    cluster.start_one(0);
+    cluster.stop(0);
+    cluster.begin_to_start(1);
+    [2, 1].into_iter().for_each(|number| cluster.start_one(number));
+    cluster.start_one(0);
+    for number in [1, 2] {
+        eventually("the split is reported", || {
+            String::from_utf8_lossy(&cluster.node(number).ctl(&["problems"]).stdout)
+                .contains("belong to different clusters")
+        });
+    }
+    fill(cluster.node(1), "orders", "quorum", 3);
+}
+
+#[test]
 fn a_dismissed_member_does_not_start_while_the_survivor_is_down() {
     let mut cluster = Cluster::start();
     cluster.is_whole();

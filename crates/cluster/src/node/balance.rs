@@ -46,6 +46,11 @@ impl Node {
         self.is_starting = is_starting;
     }
 
+    /// See [`Self::set_starting`].
+    pub fn is_starting(&self) -> bool {
+        self.is_starting
+    }
+
     /// Makes this node leave the leadership of its groups to the other voters, because it serves no clients.
     pub fn avoid_leadership(&mut self) {
         self.avoids_leadership = true;

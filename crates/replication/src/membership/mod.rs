@@ -323,7 +323,19 @@ impl Membership {
             self.recovered_cluster.send_replace(Some(cluster));
             return;
         }
-        self.dismiss_self(Dismissal::Recovered(name));
+        // Both clusters then report the split, because their nodes cannot link.
+        if !self.serves_without(from) {
+            self.dismiss_self(Dismissal::Recovered(name));
+        }
+    }
+
+    /// Whether this node has completed its start, and is connected to a majority of the metadata voters that does not need `other`.
+    /// Such a majority can have confirmed messages since `other` was recovered.
+    fn serves_without(&self, other: MemberId) -> bool {
+        let connected = self.peers.connected();
+        let is_reachable = |member| member != other && (member == self.peers.me() || connected.contains(&member));
+        self.groups.inspect(|node| node.is_starting()) == Some(false)
+            && self.groups.view(durable::METADATA).is_some_and(|view| view.configuration.quorum(is_reachable))
     }
 
     /// Handles a running node that has this node's ID under another name. One of the two must stop, because they would share one vote.
