@@ -78,6 +78,11 @@ impl Group {
         }
     }
 
+    /// Whether the user wants entries that are neither saved nor known to be committed.
+    pub(crate) fn watches_entries(&self) -> bool {
+        matches!(self.superseded.state, State::Wanted | State::Saving) && self.unconfirmed_end().is_some()
+    }
+
     /// After a failure, the entries are reported again.
     pub(crate) fn superseded_saved(&mut self, is_saved: bool) {
         self.superseded.state = if is_saved { State::Saved } else { State::Wanted };

@@ -324,6 +324,11 @@ impl Node {
         self.groups.values().for_each(|group| group.lock().peer_restarted());
     }
 
+    /// Whether any entry can still cause [`Event::Superseded`]. The request for that event does not survive a restart.
+    pub fn watches_entries(&self) -> bool {
+        self.groups.values().any(|group| group.lock().watches_entries())
+    }
+
     /// Answers [`Event::Superseded`]. After a failure, the event is repeated.
     pub fn superseded_saved(&mut self, group: GroupId, is_saved: bool) {
         self.with_group(group, |group, _| group.superseded_saved(is_saved));

@@ -409,7 +409,9 @@ fn a_running_follower_saves_the_entries_from_before_a_restart_of_a_peer() {
         follower.hear_append(term, (2, 2), 2);
         assert_eq!(follower.superseded.take(), Some((Index(3), Index(3))));
         assert_eq!(follower.log.term(GROUP, Index(3)), Some(Term(term - 1)), "the entry stays until it is saved");
+        assert!(follower.node.watches_entries());
         follower.node.superseded_saved(GROUP, true);
+        assert!(!follower.node.watches_entries());
         follower.hear_append(term, (2, 2), 2);
         assert_eq!(follower.log.term(GROUP, Index(3)), Some(Term(term)));
     }

@@ -190,11 +190,11 @@ impl RestartGuard {
     }
 
     /// Stores the peers' histories if they have changed. That waits for the first elections: after a further restart, a peer that is
-    /// still waiting would otherwise look as if it had kept running.
+    /// still waiting would otherwise look as if it had kept running. For the same reason, it waits until the entries from before a peer's
+    /// restart are committed or saved.
     fn save_histories(&self) {
-        let is_open = self.groups.inspect(|_| ()).is_some();
-        let has_elected = is_open && self.voter_wait.lock().is_none();
-        if has_elected && self.histories.take_unsaved() {
+        let is_settled = self.groups.inspect(|node| !node.watches_entries()) == Some(true);
+        if is_settled && self.voter_wait.lock().is_none() && self.histories.take_unsaved() {
             let histories = Arc::clone(&self.histories);
             background::run(move || histories.save());
         }
