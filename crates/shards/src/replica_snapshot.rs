@@ -230,15 +230,19 @@ fn restore(
         kept.map_err(StorageError::io("read", store.dir()))?;
     }
     let is_replicated = !is_sole_replica && !store.accepts_damage();
+    let stored = restored.applied;
+    if is_sole_replica && !store.accepts_damage() {
+        // Corruption in the log must end the start before the streams are truncated to the snapshot.
+        restored.applied = durable::replay_own(store, shard_id, stored, &mut restored.shard, &mut restored.runs)?;
+    }
     restored.staged = restore_streams(store, shard_id, &restored.streams, is_replicated)
         .map_err(|error| error.downcast().unwrap_or_else(StorageError::io("read", store.dir())))?;
     if store.accepts_damage() {
         appends::delete_newer_streams(store, shard_id, restored.applied)?;
         restored = skip_corruption(store, shard_id, restored, kept_streams)?;
     } else if is_sole_replica {
-        appends::delete_newer_streams(store, shard_id, restored.applied)?;
-        let Restored { shard, runs, applied, streams, .. } = &mut restored;
-        let stored = std::mem::replace(applied, durable::replay_own(store, shard_id, *applied, shard, runs)?);
+        appends::delete_newer_streams(store, shard_id, stored)?;
+        let Restored { shard, applied, streams, .. } = &mut restored;
         appends::replay(store, shard_id, shard, stored, *applied)?;
         let ended = streams.extract_if(.., |(queue, _)| shard.queue(*queue).is_none());
         ended.for_each(|(queue, _)| store.streams().delete(queue.0));
