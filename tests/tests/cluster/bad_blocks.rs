@@ -288,3 +288,36 @@ fn a_stream_consumer_waits_for_the_only_replica_with_an_intact_chunk() {
     cluster.start_one(2);
     (0..COUNT).for_each(|number| assert!(reader.delivery().text() == body(number), "offset {number}"));
 }
+
+#[test]
+fn a_stream_consumer_waits_for_replicas_that_respond_but_cannot_read_their_chunk() {
+    let Some(mut faults) = DiskFaults::new() else { return };
+    let cluster = cluster(&faults);
+    let chunks = cluster.nodes().map(|node| locate(&node.data_dir().join("streams"), ".segment", 17));
+    chunks[1..].iter().for_each(|(path, offset)| faults.add_bad_block(path, *offset));
+    let file = fs::File::options().write(true).open(&chunks[0].0).expect("the segment exists");
+    file.write_all_at(b"?", chunks[0].1).expect("it is writable");
+    let mut reader = Wire::open(cluster.node(0));
+    reader.call(qos(u16::MAX));
+    reader.call(consume("stream", "tag").with(|m| m.arguments = table([("x-stream-offset", text("first"))])));
+    eventually("the repair fails", || cluster.node(0).log().contains("no connected node has an intact copy"));
+    faults.clear_bad_blocks();
+    (0..COUNT).for_each(|number| assert!(reader.delivery().text() == body(number), "offset {number}"));
+}
+
+#[test]
+fn a_catch_up_from_a_corrupt_source_does_not_wait_for_a_replaced_disk() {
+    let mut cluster = Cluster::start_with(CONFIG);
+    declare(cluster.node(1));
+    cluster.is_whole();
+    cluster.stop(2);
+    fill(cluster.node(1), 0..COUNT);
+    await_compaction(cluster.node(1));
+    cluster.lose_disk(0);
+    let (path, offset) = locate(&cluster.node(1).data_dir().join("segments"), ".segment", 17);
+    let file = fs::File::options().write(true).open(path).expect("the segment exists");
+    file.write_all_at(b"?", offset).expect("it is writable");
+    cluster.start_missing();
+    cluster.is_whole();
+    assert!(cluster.node(2).log().contains("messages are corrupt on every replica"), "{}", cluster.node(2).log());
+}

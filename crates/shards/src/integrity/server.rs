@@ -55,11 +55,13 @@ pub(crate) async fn serve(shards: Arc<Shards>) {
 
 async fn respond(shards: &Shards, request: &[u8]) -> Option<Response> {
     let Request { shard_id, index, wanted, epoch } = Request::decode(request)?;
-    replica_epoch(shards, shard_id).filter(|own| *own == epoch)?;
+    // The replacement of a failed disk has nothing to supply. A requester that waited for it could keep the shard from adding it.
+    let is_empty = shards.groups().status(shard_id)?.configuration.is_empty();
+    replica_epoch(shards, shard_id).filter(|own| is_empty || *own == epoch)?;
     let state = shards
         .with_replica(shard_id, |replica| (replica.state().applied >= index, replica.transfers().is_catching_up()));
     // A replica that is behind, but follows the log, may have the data in entries that it has not applied yet.
-    let (is_current, _) = state.filter(|(is_current, is_catching_up)| *is_current || *is_catching_up)?;
+    let (is_current, _) = state.filter(|(is_current, is_catching_up)| *is_current || *is_catching_up || is_empty)?;
     let data = match wanted {
         Wanted::Messages(spans) => read_messages(shards, shard_id, &spans).await?,
         Wanted::Chunks { stream, offset } => Data::Chunks(read_chunks(shards, shard_id, stream, offset).await?),

@@ -22,7 +22,7 @@ use crate::shards::Shards;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a starting node checks whether it has reached its cluster.
 const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The error when every replica has answered without the chunk. Readers skip a chunk after no other error.
+/// The error when every replica has reported that it has no intact copy. Readers skip a chunk after no other error.
 const NO_INTACT_COPY: io::ErrorKind = io::ErrorKind::InvalidData;
 
 /// Repairs the corruption that readers, transfers and the start have found. Runs for as long as the node does.
@@ -81,16 +81,20 @@ async fn end_of_unrepairable_start(shards: &Shards, stream: &Arc<Stream>, offset
     if peers.members().iter().all(|member| *member == peers.me()) {
         return Ok(Some(u64::MAX));
     }
-    let owner = shards.table().shard_ids().find_map(|shard_id| {
-        shards
-            .with_replica(shard_id, |it| it.state().queues.logged_queue(id).map(|_| (shard_id, it.state().applied)))?
-    });
-    let Some((shard_id, index)) = owner else { return Ok(None) };
-    let fetcher = Fetcher { context: Arc::clone(shards.context()), shard_id, index, preferred: None };
+    let Some(fetcher) = fetcher_of(shards, id) else { return Ok(None) };
     Ok(match fetcher.chunks(id, offset).await {
         Supply::Expired(next) | Supply::Corrupt(next) => Some(next),
         Supply::Chunks { .. } | Supply::Unavailable => None,
     })
+}
+
+/// A fetcher for the local replica that has this stream, at its applied index.
+fn fetcher_of(shards: &Shards, id: QueueId) -> Option<Fetcher> {
+    let (shard_id, index) = shards.table().shard_ids().find_map(|shard_id| {
+        shards
+            .with_replica(shard_id, |it| it.state().queues.logged_queue(id).map(|_| (shard_id, it.state().applied)))?
+    })?;
+    Some(Fetcher { context: Arc::clone(shards.context()), shard_id, index, preferred: None })
 }
 
 /// The detail of a finding in a stream.
@@ -112,17 +116,31 @@ async fn patch_from_any_node(
     let request = [id, defect.offset, epoch_of_stream(shards, id)].map(u64::to_le_bytes).concat();
     let (request, shard) = (PeerRequest::StreamChunks(request.into()), shard_of(shards, id));
     let replicas = shard.map_or_else(|| peers.members(), |shard| possible_replicas(shards, shard));
-    let mut unanswered = replicas.iter().filter(|member| **member != peers.me()).count();
+    let fetcher = fetcher_of(shards, QueueId(id));
     for member in peers.connected().into_iter().filter(|member| replicas.contains(member)) {
         let response = tokio::time::timeout(FETCH_TIMEOUT, peers.request(member, request.clone())).await;
         let Ok(Some(chunks)) = response else { continue };
         match blocking(stream, move |stream| stream.patch(defect, &chunks)).await? {
             Patched::Completely => return Ok(None),
             Patched::UpTo(rest) => return Ok(Some(rest)),
-            Patched::Nothing => unanswered -= 1,
+            Patched::Nothing => {}
         }
     }
-    let kind = if unanswered == 0 { NO_INTACT_COPY } else { io::ErrorKind::NotConnected };
+    // A replica also responds with nothing while it replays its log, or cannot read its file. Only this request reports the reason.
+    let is_lost = match fetcher {
+        _ if replicas.iter().all(|member| *member == peers.me()) => true,
+        None => false,
+        Some(fetcher) => match fetcher.chunks(QueueId(id), defect.offset).await {
+            Supply::Chunks { bytes, .. } => match blocking(stream, move |stream| stream.patch(defect, &bytes)).await? {
+                Patched::Completely => return Ok(None),
+                Patched::UpTo(rest) => return Ok(Some(rest)),
+                Patched::Nothing => true,
+            },
+            Supply::Corrupt(_) | Supply::Expired(_) => true,
+            Supply::Unavailable => false,
+        },
+    };
+    let kind = if is_lost { NO_INTACT_COPY } else { io::ErrorKind::NotConnected };
     Err(io::Error::new(kind, format!("no connected node has an intact copy of offset {}", defect.offset)))
 }
 
