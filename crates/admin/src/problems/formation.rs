@@ -76,10 +76,10 @@ impl Admin {
                     Severity::Warning,
                     format!("Node {own} has discarded definitions or retained MQTT messages that the cluster lacks"),
                     format!(
-                        "{} has them. They were never acknowledged, unless a node was restored from an older copy",
+                        "{} has them. They can have been acknowledged if another node has lost its last writes, or was restored",
                         file.display()
                     ),
-                    "After such a restore, import the file with `warrenmq restore --from FILE`. Then delete it",
+                    "If in doubt, import the file with `warrenmq restore --from FILE`. Then delete it",
                 ));
                 continue;
             };
@@ -97,10 +97,11 @@ impl Admin {
                 Severity::Warning,
                 format!("Node {own} has discarded messages that the cluster lacks"),
                 format!(
-                    "{} has messages of {origin}. They were never confirmed, unless a node was restored from an older copy",
+                    "{} has messages of {origin}. They can be confirmed messages if another node has lost its last writes, or was restored \
+                     from an older copy",
                     file.display()
                 ),
-                "After such a restore, import the file with `warrenmq restore --from FILE --vhost VHOST --queue QUEUE`. Then delete it",
+                "If in doubt, import the file with `warrenmq restore --from FILE --vhost VHOST --queue QUEUE`. Then delete it",
             ));
         }
         problems

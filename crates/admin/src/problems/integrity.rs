@@ -41,6 +41,16 @@ impl Admin {
                 Some(corruption.found_at_ms),
             ));
         }
+        problems.extend(integrity.last_released().map(|corruption| {
+            problem(
+                "corruption_not_repaired",
+                Severity::Warning,
+                format!("Node {node} may have lost messages to corruption"),
+                format!("{} was released without a repair: {}", corruption.file.display(), corruption.detail),
+                "Check the disk. Read the quarantined file with `warrenmq salvage`, or restore a backup. A restart clears this problem",
+                Some(corruption.found_at_ms),
+            )
+        }));
         let mut repaired = integrity.repaired();
         repaired
             .retain(|corruption| corruption.repaired_at_ms > Some(clock::system_ms().saturating_sub(REPAIR_LISTED_MS)));

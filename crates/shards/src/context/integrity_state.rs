@@ -93,6 +93,8 @@ pub struct IntegrityCounts {
 struct State {
     open: BTreeMap<Subject, Corruption>,
     repaired: VecDeque<Corruption>,
+    /// The last corrupt file with queue messages that was released without a repair.
+    last_released: Option<Corruption>,
     counts: IntegrityCounts,
     /// The estimated remaining bytes of each shard that is catching up.
     remaining: BTreeMap<ShardId, u64>,
@@ -151,6 +153,11 @@ impl Integrity {
     /// The most recent repairs, oldest first.
     pub fn repaired(&self) -> Vec<Corruption> {
         self.state.lock().repaired.iter().cloned().collect()
+    }
+
+    /// The last corrupt file with queue messages that was released without a repair. Consumers have skipped its unreadable messages.
+    pub fn last_released(&self) -> Option<Corruption> {
+        self.state.lock().last_released.clone()
     }
 
     /// An estimate of the bytes that catch-up still has to fetch. `None` if no shard is catching up.
@@ -213,6 +220,13 @@ impl Integrity {
     /// Removes a finding whose data was deleted without a repair.
     pub(crate) fn forget(&self, subject: &Subject) {
         self.state.lock().open.remove(subject);
+    }
+
+    /// Removes a finding that has no repair, because its data is no longer in use.
+    pub(crate) fn release(&self, subject: &Subject) {
+        let mut state = self.state.lock();
+        let released = state.open.remove(subject).filter(|_| matches!(subject, Subject::Messages(_)));
+        state.last_released = released.or(state.last_released.take());
     }
 
     pub(crate) fn open_findings(&self) -> BTreeMap<Subject, Corruption> {

@@ -56,7 +56,7 @@ pub(crate) async fn run(shards: Arc<Shards>) {
         for subject in integrity.open_subjects() {
             match (is_resolved(&shards, &subject).await, can_repair(&shards, &subject)) {
                 (true, true) => integrity.resolved(&subject),
-                (true, false) => integrity.forget(&subject),
+                (true, false) => integrity.release(&subject),
                 (false, true) if is_due => repair(&shards, &subject).await,
                 (false, false) if is_due => stop_writing_to(&shards, &subject),
                 (false, _) => {}
