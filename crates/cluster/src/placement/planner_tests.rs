@@ -173,6 +173,32 @@ fn a_shard_keeps_absent_replicas_if_nothing_can_replace_them() {
 }
 
 #[test]
+fn the_replicas_of_a_shrunk_node_do_not_wait_for_a_node_that_may_return() {
+    let mut model = Model::new(5, 3, 1);
+    model.converge();
+    let (shrunk, absent) = (member(4), member(5));
+    let except = |node| model.members.iter().copied().filter(|it| *it != node).collect::<Vec<_>>();
+    let planner = Planner {
+        rules: &model.rules,
+        factor: model.factor,
+        shards: model.shards,
+        members: &model.members,
+        eligible: &except(shrunk),
+        connected: &except(absent),
+        lost: &BTreeSet::new(),
+        room: &model.room,
+        reports: &model.reports,
+        recoveries: &BTreeMap::new(),
+        is_plan_outdated: true,
+    };
+    let records = planner.next_records().expect("all configurations are known");
+    for record in records.values().filter(|record| record.replicas.contains(&shrunk)) {
+        assert!(record.target.len() == 3 && !record.target.contains(&shrunk), "{record:?}");
+        assert_eq!(record.target.contains(&absent), record.replicas.contains(&absent), "{record:?}");
+    }
+}
+
+#[test]
 fn a_shrunk_node_restores_the_factor_as_a_last_resort() {
     let mut model = Model::new(4, 3, 6);
     model.shrunk = [member(4)].into();

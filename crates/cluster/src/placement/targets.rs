@@ -3,7 +3,7 @@
 //! The goals in order of priority: the replication factor, an even spread over the zones, and an even load.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use storage::GroupId;
 
@@ -38,6 +38,9 @@ struct Targets<'a> {
     rules: &'a Rules,
     /// The load of each eligible node, by [`Shard::class`].
     loads: BTreeMap<MemberId, [u64; 2]>,
+    running: &'a [MemberId],
+    /// The shards that have fewer eligible replicas than the factor. They should not wait for a node that is down.
+    incomplete: BTreeSet<GroupId>,
 }
 
 /// Gives each shard `factor` of the `eligible` nodes, sorted. If there are too few, it gets `reserves`: first those that are
@@ -50,7 +53,8 @@ pub(super) fn choose(
     running: &[MemberId],
     shards: &mut [Shard],
 ) {
-    let mut targets = Targets { rules, loads: eligible.iter().map(|node| (*node, [0; 2])).collect() };
+    let loads = eligible.iter().map(|node| (*node, [0; 2])).collect();
+    let mut targets = Targets { rules, loads, running, incomplete: BTreeSet::new() };
     let mut fallbacks = Vec::new();
     for shard in shards.iter_mut() {
         let current = std::mem::take(&mut shard.nodes);
@@ -59,6 +63,7 @@ pub(super) fn choose(
                 targets.add(shard, node);
             }
         }
+        targets.incomplete.extend((shard.nodes.len() < factor).then_some(shard.group));
         let mut fallback: Vec<_> =
             reserves.iter().copied().filter(|it| running.contains(it) || current.contains(it)).collect();
         fallback.sort_by_key(|node| (!running.contains(node), !current.contains(node)));
@@ -105,7 +110,15 @@ impl Targets<'_> {
 
     fn best_addition(&self, shard: &Shard, leaving: Option<MemberId>) -> Option<MemberId> {
         let others = self.loads.keys().copied().filter(|node| !shard.nodes.contains(node));
-        others.min_by_key(|node| self.rank(shard, *node, leaving))
+        others.min_by_key(|node| {
+            let (neighbours, load) = self.rank(shard, *node, leaving);
+            (neighbours, self.would_delay(shard, *node), load)
+        })
+    }
+
+    /// Whether a new replica on this node would delay the shard's return to the factor.
+    fn would_delay(&self, shard: &Shard, node: MemberId) -> bool {
+        self.incomplete.contains(&shard.group) && !self.running.contains(&node)
     }
 
     fn best_removal(&self, shard: &Shard) -> Option<MemberId> {
@@ -149,6 +162,7 @@ impl Targets<'_> {
                     && shard.nodes.contains(&from)
                     && !shard.nodes.contains(&to)
                     && !self.is_chosen_leader(shard, from)
+                    && !self.would_delay(shard, to)
                     && self.neighbours(shard, to, Some(from)) <= self.neighbours(shard, from, None)
             };
             let gain = |(_, shard): &(usize, &Shard)| Reverse(shard.cost().min(gap - shard.cost()));
