@@ -706,6 +706,18 @@ fn a_standby_that_must_keep_its_votes_gets_no_shovels_and_leads_nothing() {
     );
 }
 
+#[test]
+fn the_replacement_of_one_of_three_voters_votes_despite_the_standby_setting() {
+    let mut cluster = start(3, "");
+    cluster.lose_disk(2);
+    cluster.configure(2, "cluster.standby = true");
+    cluster.start_one(2);
+    eventually("the replacement votes", || {
+        let problems = cluster.node(0).ctl(&["problems"]).stdout;
+        String::from_utf8_lossy(&problems).contains("c has cluster.standby, but still votes")
+    });
+}
+
 /// `WARRENMQ_EARLIER_BIN` names the binary of an earlier release.
 #[test]
 fn an_upgraded_cluster_of_six_nodes_keeps_all_copies_until_the_factor_is_set() {

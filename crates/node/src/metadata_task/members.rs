@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cluster::placement::MIN_VOTERS;
 use cluster::{GroupView, MAX_MEMBERS, MemberId};
 use durable::METADATA;
 use metadata::{Change, ClusterOp, NodeRecord, Op, OwnerNode};
@@ -89,7 +90,8 @@ impl ReplicatedMetadata {
                     continue;
                 }
                 let before = before.map(|(member, _)| *member);
-                let is_standby = peers.iter().any(|it| it.member.raw() == member && it.wants_standby == Some(true));
+                let is_standby = peers.iter().any(|it| it.member.raw() == member && it.wants_standby == Some(true))
+                    && !before.is_some_and(|old| self.is_needed_voter(old));
                 let size = self.state.nodes.len() + changes.len() + usize::from(before.is_none());
                 if let Err(reason) = self.prepare_admission(member, is_standby, size) {
                     if self.refused.replace(member) != Some(member) {
@@ -108,6 +110,12 @@ impl ReplicatedMetadata {
             changes.push(ClusterOp::AddNode { member, node });
         }
         changes.into_iter().for_each(|change| self.conclude(change));
+    }
+
+    /// Whether the replacement of this member must vote, even with `cluster.standby`. A promoted standby can still have that setting.
+    fn is_needed_voter(&self, member: u64) -> bool {
+        let is_voter = |raw: u64| !self.placement.stored.standbys.iter().any(|standby| standby.raw() == raw);
+        is_voter(member) && self.state.nodes.keys().filter(|raw| is_voter(**raw)).count() <= MIN_VOTERS
     }
 
     /// Whether this leader can take a missing connection as evidence that a node is down.
