@@ -105,7 +105,9 @@ impl Admin {
                 node.name
             ));
         }
-        let running: Vec<_> = running.into_iter().map(|node| (node.member, node.name)).collect();
+        let mut running: Vec<_> = running.into_iter().map(|node| (node.member, node.name)).collect();
+        let leaving = self.leaving_replicas(shard);
+        running.extend(leaving.iter().map(|member| (*member, self.name_of(*member))));
         let mut responses =
             self.ask_nodes(running.clone(), &Request::Replica(ReplicaQuery { shard }), RESPONSE_TIMEOUT).await;
         responses.retain(|(_, response)| !response.is_null());
@@ -150,7 +152,27 @@ impl Admin {
         if has_majority && may_elect {
             return Err("a majority of its voters is running, so it needs no recovery".to_owned());
         }
-        Ok(best.cloned())
+        let Some((member, end)) = best.filter(|(member, _)| leaving.contains(member)) else { return Ok(best.cloned()) };
+        let is_equivalent = |(other, its): &&(MemberId, ReplicaEnd)| {
+            !leaving.contains(other) && (its.term, its.index) == (end.term, end.index)
+        };
+        ends.iter().filter(is_equivalent).max_by_key(|it| rank(it)).cloned().map(Some).ok_or_else(|| {
+            format!(
+                "node {} has the newest replica, but is leaving the cluster. Start the nodes that are down. If they are lost, stop that \
+                 node and keep its data directory, which `warrenmq recover` can open on an isolated host. Then repeat this command",
+                self.name_of(*member)
+            )
+        })
+    }
+
+    /// The connected nodes that are no longer members, but can still have a replica of the shard. They cannot become its founder.
+    fn leaving_replicas(&self, shard: ShardId) -> Vec<MemberId> {
+        let (map, members) = (self.node.membership().shard_map(), self.node.peers().members());
+        let configuration = self.node.groups().configuration(shard).unwrap_or_default();
+        let is_recorded = |node| map.partial_record(shard).is_some_and(|record| record.replicas.contains(node));
+        let connected = self.node.peers().connected();
+        let listed = connected.iter().filter(|node| configuration.contains(**node) || is_recorded(*node));
+        listed.copied().filter(|node| !members.contains(node)).collect()
     }
 
     /// The response to [`Request::Replica`].
@@ -169,8 +191,8 @@ impl Admin {
             index: status.last.0,
             written_ms: node::recovery::last_write_ms(log, group).ok().flatten(),
         });
-        let is_running = |leader| leader == peers.me() || peers.connected().contains(&leader);
-        json!({"has_leader": self.node.groups().leader(shard).is_some_and(is_running), "end": end})
+        // Every running node is asked, and a follower can remember a leader that has stepped down.
+        json!({"has_leader": self.node.groups().leader(shard) == Some(peers.me()), "end": end})
     }
 
     fn describe_loss(&self, shard: ShardId, survivor: Option<&(MemberId, ReplicaEnd)>) -> String {

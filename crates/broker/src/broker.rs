@@ -108,6 +108,7 @@ impl Broker {
             self.admin().check_room_for_leaving().await?;
         }
         mark(true)?;
+        self.node.groups().avoid_leadership();
         if !self.is_last_member()
             && let Err(error) = self.admin().forget(self.node.peers().me()).await
         {

@@ -618,6 +618,20 @@ fn a_slow_standby_does_not_delay_moves() {
 }
 
 #[test]
+fn a_shard_is_recovered_while_a_node_receives_its_first_snapshot() {
+    let mut cluster = start(5, FACTOR_3);
+    await_placement(cluster.node(0), "abcde", 3);
+    join_slow_standby(&mut cluster, "f");
+    let shard = shards(cluster.node(0)).swap_remove(0);
+    let leader = leader_of(&shard).expect("the shard has a leader");
+    let followers = names(&shard["voters"]).into_iter().map(number_of).filter(|node| *node != leader);
+    followers.for_each(|node| cluster.kill(node));
+    eventually("the shard is recovered", || {
+        cluster.node(leader).ctl(&["recover_shard", "0", "--accept-loss"]).status.success()
+    });
+}
+
+#[test]
 fn recovery_from_an_incomplete_standby_names_the_missing_queues() {
     let mut cluster = start(3, "");
     join_slow_standby(&mut cluster, "d");

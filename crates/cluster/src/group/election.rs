@@ -91,9 +91,10 @@ impl Group {
         }
     }
 
-    /// A learner never campaigns, so Raft would keep a leader that has stepped down for lack of a majority.
+    /// A learner never campaigns, so Raft would keep a leader that has stepped down for lack of a majority. The same holds for a
+    /// replica that has not received its first snapshot.
     fn expire_learners_leader(&mut self) {
-        let is_learner = self.configuration().learners.contains(&self.me);
+        let is_learner = !self.raft.raft.promotable();
         let timeout = self.config.election_ticks as usize * LEARNER_ELECTION_TIMEOUTS;
         let raft = &mut self.raft.raft;
         let is_following = raft.state == StateRole::Follower && raft.leader_id != INVALID_ID;

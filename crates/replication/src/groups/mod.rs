@@ -265,6 +265,11 @@ impl Groups {
         self.with_node(|node, _| node.revive());
     }
 
+    /// Leaves the leadership of the groups to the other voters, because this node serves no clients in this run.
+    pub fn avoid_leadership(&self) {
+        self.with_node(|node, _| node.avoid_leadership());
+    }
+
     /// Sets whether this node is still starting. The other nodes then keep the leadership of their groups.
     pub fn set_starting(&self, is_starting: bool) {
         self.with_node(|node, _| node.set_starting(is_starting));

@@ -154,7 +154,7 @@ impl Membership {
         self.fence_groups();
         if self.wants_standby() {
             // It can still be a voter. Stream protocol publishers must connect to the leader.
-            self.groups.with_node(|node, _| node.avoid_leadership());
+            self.groups.avoid_leadership();
         } else if self.peers.settings().is_standby {
             tracing::warn!(
                 "cluster.standby is ignored, because this node was recovered; reset the node to make it a standby"

@@ -80,7 +80,8 @@ impl ShardContext {
         voters.sort_unstable();
         let online = voters.iter().filter(|(_, voter)| *voter == peers.me() || connected.contains(voter));
         Place {
-            leader: self.groups().leader(shard).and_then(|leader| peers.member_name(leader)),
+            // A node that is leaving is no longer a member.
+            leader: self.groups().leader(shard).and_then(|it| peers.member_name(it).or_else(|| peers.name_of(it))),
             online: online.map(|(name, _)| name.clone()).collect(),
             members: voters.into_iter().map(|(name, _)| name).collect(),
             voter_count,
