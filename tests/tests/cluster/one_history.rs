@@ -142,8 +142,11 @@ fn a_removed_node_does_not_give_way_to_a_member_that_missed_the_removal() {
         ]
         .map(|node| node.end().unwrap_or_else(|refusal| panic!("{}", refusal.reason())));
         eventually("the claim is withdrawn", || !is_reported());
+        // A caller can make the single node restart in cluster mode.
+        eventually("the node has its messages", || {
+            String::from_utf8_lossy(&c.ctl(&["list_queues", "name", "messages"]).stdout).contains("q\t3")
+        });
         assert!(!c.log().contains("rejoining it"), "{}", c.log());
-        Wire::open(&c).has_ready("q", 3);
     }
 }
 
@@ -390,6 +393,7 @@ fn a_provisional_node_admits_no_member_while_it_gives_way() {
     eventually("the node gives way", || c.log().contains("stopping: closing listeners"));
     let late = Starting::begin(listed);
     let [a, _b] = returning.map(|node| node.end().unwrap_or_else(|refusal| panic!("{}", refusal.reason())));
+    eventually("the node rejoins", || c.log().contains("rejoining it"));
     eventually("the handover is complete", || c.log().contains("handed over the definitions and messages"));
     Wire::open(&a).has_ready("q", 3);
     let late = late.end().unwrap_or_else(|refusal| panic!("{}", refusal.reason()));

@@ -10,7 +10,7 @@ use warrenmq_tests::methods::queue_declare;
 use warrenmq_tests::network::Network;
 use warrenmq_tests::node::Starting;
 use warrenmq_tests::power::skipped;
-use warrenmq_tests::{Node, Setup, WebServer, Wire, With, eventually};
+use warrenmq_tests::{Node, Setup, WebServer, Wire, With, eventually, eventually_within};
 
 /// Erlang's cookie, as compose files have it.
 const COOKIE: &str = "SWQOKODSQALRPCLNMEQG";
@@ -409,7 +409,8 @@ fn a_provisional_minority_of_two_nodes_hands_over_its_messages_once() {
 
     let returning = [0, 2, 4].map(|number| Starting::begin(listed(number)));
     let returned = returning.map(|node| node.end().expect("it starts"));
-    eventually("the queue has the messages of both clusters", || {
+    // The two nodes restart five times in all.
+    eventually_within(4 * warrenmq_tests::PATIENCE, "the queue has the messages of both clusters", || {
         returned[0].ctl_ok(&["list_queues", "name", "messages"]).contains("q\t3")
     });
     await_complete(&returned[0], 5);
