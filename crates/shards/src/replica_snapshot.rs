@@ -231,8 +231,10 @@ fn restore(
     }
     let is_replicated = !is_sole_replica && !store.accepts_damage();
     let stored = restored.applied;
-    if is_sole_replica && !store.accepts_damage() {
-        // Corruption in the log must end the start before the streams are truncated to the snapshot.
+    // Corruption in the log must end the start before the streams are truncated to the snapshot.
+    if is_replicated {
+        appends::verify_log(store, shard_id, stored)?;
+    } else if !store.accepts_damage() {
         restored.applied = durable::replay_own(store, shard_id, stored, &mut restored.shard, &mut restored.runs)?;
     }
     restored.staged = restore_streams(store, shard_id, &restored.streams, is_replicated)

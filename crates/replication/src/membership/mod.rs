@@ -12,7 +12,7 @@ pub mod stored_formation;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -92,6 +92,8 @@ pub struct Membership {
     is_unused: AtomicBool,
     /// That subscriber has received a cluster, and stops the broker.
     is_giving_way: AtomicBool,
+    /// This node has served with a majority beside a recovered node. A later loss of that majority must not dismiss it.
+    has_outlived_recovery: AtomicBool,
     /// See [`Self::recovered_cluster`].
     recovered_cluster: watch::Sender<Option<FormerCluster>>,
 }
@@ -122,6 +124,7 @@ impl Membership {
             unconfirmed_claim: Mutex::default(),
             is_unused: AtomicBool::new(false),
             is_giving_way: AtomicBool::new(false),
+            has_outlived_recovery: AtomicBool::new(false),
             recovered_cluster: watch::Sender::default(),
         })
     }
@@ -324,7 +327,8 @@ impl Membership {
             return;
         }
         // Both clusters then report the split, because their nodes cannot link.
-        if !self.serves_without(from) {
+        self.has_outlived_recovery.fetch_or(self.serves_without(from), Ordering::Relaxed);
+        if !self.has_outlived_recovery.load(Ordering::Relaxed) {
             self.dismiss_self(Dismissal::Recovered(name));
         }
     }

@@ -102,6 +102,16 @@ impl StreamAppends {
     }
 }
 
+/// Reads the log after `applied`, if the node has stream files that are not restored yet.
+///
+/// # Errors
+/// The log is corrupt. The stream files can then have the only intact copy of the messages in those entries.
+pub(crate) fn verify_log(store: &Store, shard_id: ShardId, applied: u64) -> Result<(), StorageError> {
+    let (log, group) = (store.log(), shard_group(shard_id));
+    let Some(status) = log.status(group).filter(|_| store.streams().has_found()) else { return Ok(()) };
+    for_each_entry(log, group, status.compacted.0.max(Index(applied)), status.last, |_| Ok(()))
+}
+
 /// Deletes the files of streams that were created after the snapshot at `applied`. The replay writes them again.
 ///
 /// # Errors
