@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use cluster::MemberId;
 use cluster::link::{Established, Local, Role};
+use cluster::{GroupView, MemberId};
 use storage::StorageError;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
@@ -86,8 +86,10 @@ impl FormerCluster {
             return false;
         }
         let (others, name) = (own.others(), &own.peers.settings().name);
-        // A removed member stays connected until it has learned of its removal.
-        let is_settled = own.peers.connected().len() == others.len();
+        // A removed member stays in the Raft groups until it has given up its votes, and connected until it has learned of that.
+        let has_no_removed_member = |view: GroupView| view.configuration.members().len() <= others.len() + 1;
+        let is_settled = own.peers.connected().len() == others.len()
+            && own.groups.ids().filter_map(|group| own.groups.view(group)).all(has_no_removed_member);
         is_settled && others.iter().all(|other| *name != founder && (*other == founder || other < name))
     }
 
