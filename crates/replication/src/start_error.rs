@@ -46,7 +46,7 @@ pub enum StartError {
     #[error(
         "{0}. If other nodes are down, start them and then this node. If a majority of the cluster is running, move this \
          data directory away and start this node with an empty data directory to resynchronize it. Keep the old directory until \
-         all nodes have all data, because it can have the only intact copy of some messages. If the other nodes are permanently lost, keep this data \
+         all nodes have all data and `problems` reports no lost messages, because it can have their only intact copy. If the other nodes are permanently lost, keep this data \
          directory and run `warrenmq recover`. If this is the only node, start it once with --accept-damage to discard \
          the lost data"
     )]

@@ -319,5 +319,6 @@ fn a_catch_up_from_a_corrupt_source_does_not_wait_for_a_replaced_disk() {
     file.write_all_at(b"?", offset).expect("it is writable");
     cluster.start_missing();
     cluster.is_whole();
-    assert!(cluster.node(2).log().contains("messages are corrupt on every replica"), "{}", cluster.node(2).log());
+    let problems = String::from_utf8_lossy(&cluster.node(2).ctl(&["problems"]).stdout).into_owned();
+    assert!(problems.contains("may have lost messages"), "{problems}");
 }

@@ -223,6 +223,7 @@ fn a_corrupt_node_keeps_its_log_while_the_majority_needs_a_node_that_is_catching
     flip(&newest_log_file(&dir), 20);
     cluster.configure(2, "catch_up.max_rate = 1KiB");
     cluster.start_one(2);
+    eventually("the catch-up is throttled", || metric(cluster.node(2), "warrenmq_catch_up_received_bytes_total") > 0);
     cluster.configure(0, "cluster_formation.discovery_retry_limit = 10");
     let refusal = Node::try_start(cluster.setup(0).clone()).err().expect("only one other node has the messages");
     assert!(refusal.reason().contains("are still catching up"), "{}", refusal.reason());

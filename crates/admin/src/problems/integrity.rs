@@ -41,14 +41,16 @@ impl Admin {
                 Some(corruption.found_at_ms),
             ));
         }
-        problems.extend(integrity.last_released().map(|corruption| {
+        let has_skipped = self.node.peers().members().len() <= 1 && self.node.store().segments().has_lost();
+        let skipped = has_skipped.then(|| "A read has skipped corrupt messages in a queue segment".to_owned());
+        problems.extend(integrity.last_loss().or(skipped).map(|cause| {
             problem(
                 "corruption_not_repaired",
                 Severity::Warning,
                 format!("Node {node} may have lost messages to corruption"),
-                format!("{} was released without a repair: {}", corruption.file.display(), corruption.detail),
-                "Check the disk. Read the quarantined file with `warrenmq salvage`, or restore a backup. A restart clears this problem",
-                Some(corruption.found_at_ms),
+                cause,
+                "Check the disk. Read the corrupt or quarantined file with `warrenmq salvage`, or restore a backup. A restart clears this problem",
+                None,
             )
         }));
         let mut repaired = integrity.repaired();

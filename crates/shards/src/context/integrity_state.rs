@@ -93,8 +93,7 @@ pub struct IntegrityCounts {
 struct State {
     open: BTreeMap<Subject, Corruption>,
     repaired: VecDeque<Corruption>,
-    /// The last corrupt file with queue messages that was released without a repair.
-    last_released: Option<Corruption>,
+    last_loss: Option<String>,
     counts: IntegrityCounts,
     /// The estimated remaining bytes of each shard that is catching up.
     remaining: BTreeMap<ShardId, u64>,
@@ -155,9 +154,13 @@ impl Integrity {
         self.state.lock().repaired.iter().cloned().collect()
     }
 
-    /// The last corrupt file with queue messages that was released without a repair. Consumers have skipped its unreadable messages.
-    pub fn last_released(&self) -> Option<Corruption> {
-        self.state.lock().last_released.clone()
+    /// Describes the last corruption of queue messages that has ended without a repair.
+    pub fn last_loss(&self) -> Option<String> {
+        self.state.lock().last_loss.clone()
+    }
+
+    pub(crate) fn record_loss(&self, description: String) {
+        self.state.lock().last_loss = Some(description);
     }
 
     /// An estimate of the bytes that catch-up still has to fetch. `None` if no shard is catching up.
@@ -224,9 +227,10 @@ impl Integrity {
 
     /// Removes a finding that has no repair, because its data is no longer in use.
     pub(crate) fn release(&self, subject: &Subject) {
-        let mut state = self.state.lock();
-        let released = state.open.remove(subject).filter(|_| matches!(subject, Subject::Messages(_)));
-        state.last_released = released.or(state.last_released.take());
+        let released = self.state.lock().open.remove(subject);
+        if let Some(Corruption { file, detail, .. }) = released.filter(|_| matches!(subject, Subject::Messages(_))) {
+            self.record_loss(format!("{} was released without a repair: {detail}", file.display()));
+        }
     }
 
     pub(crate) fn open_findings(&self) -> BTreeMap<Subject, Corruption> {

@@ -158,6 +158,10 @@ impl Fetcher {
             }
             let (queue, lost) = (span.queue, Span::count(&unresolved));
             tracing::error!(?queue, messages = lost, "messages are corrupt on every replica and are lost");
+            let shard = self.shard_id;
+            self.context
+                .integrity()
+                .record_loss(format!("{lost} messages of shard {shard} are corrupt on every replica"));
         }
         messages.sort_unstable_by_key(|message| (message.queue, message.sequence));
         spans.advance(&covered);
