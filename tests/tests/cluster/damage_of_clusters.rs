@@ -360,14 +360,14 @@ fn a_stream_of_the_only_node_survives_the_loss_of_the_log_or_of_all_snapshots() 
 
 #[test]
 fn a_start_that_fails_on_a_corrupt_log_keeps_the_files_of_a_stream() {
-    const COUNT: usize = 60;
+    const COUNT: usize = 150;
     let mut cluster = Cluster::empty();
     let a = cluster.start_single_with("a", CONFIG);
     backlog::declare(cluster.node(a));
     backlog::fill(cluster.node(a), 0..COUNT);
     backlog::assert_has_all(cluster.node(a), "stream", COUNT);
     cluster.kill(a);
-    // Opening the log verifies only its newest file. The range has messages of the queue and of the stream.
-    flip(&log_files(&cluster, a)[0], (500_000..600_000).step_by(10_000));
+    // Only the replay of the shards reads a file in the middle. The range has messages of the queue and of the stream.
+    flip(&log_files(&cluster, a)[3], (500_000..600_000).step_by(10_000));
     backlog::assert_has_all(&accepting_once(&cluster, a), "stream", COUNT);
 }

@@ -289,15 +289,15 @@ fn a_recovered_node_does_not_stop_a_majority_that_kept_serving() {
 
 #[test]
 fn a_recovery_that_fails_on_a_corrupt_log_keeps_the_files_of_a_stream() {
-    const COUNT: usize = 60;
+    const COUNT: usize = 150;
     let mut cluster = Cluster::start_with("message_log.file_size = 1MiB\n");
     backlog::declare(cluster.node(0));
     backlog::fill(cluster.node(0), 0..COUNT);
     backlog::assert_has_all(cluster.node(0), "stream", COUNT);
     (0..3).for_each(|number| cluster.kill(number));
-    // Opening the log verifies only its newest file. The range has messages of the queue and of the stream.
-    let oldest = backlog::files(&data_dir(&cluster, 0).join("log"), ".log").remove(0);
-    (500_000..600_000).step_by(10_000).for_each(|offset| backlog::flip(&oldest, offset));
+    // Only the replay of the shards reads a file in the middle. The range has messages of the queue and of the stream.
+    let file = backlog::files(&data_dir(&cluster, 0).join("log"), ".log").remove(3);
+    (500_000..600_000).step_by(10_000).for_each(|offset| backlog::flip(&file, offset));
     assert_recovers(&cluster, data_dir(&cluster, 0));
     backlog::assert_has_all(&crate::damage_of_clusters::accepting_once(&cluster, 0), "stream", COUNT);
 }
