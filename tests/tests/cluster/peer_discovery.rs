@@ -410,7 +410,8 @@ fn a_provisional_minority_of_two_nodes_hands_over_its_messages_once() {
     let returning = [0, 2, 4].map(|number| Starting::begin(listed(number)));
     let returned = returning.map(|node| node.end().expect("it starts"));
     // The two nodes restart five times in all.
-    eventually_within(4 * warrenmq_tests::PATIENCE, "the queue has the messages of both clusters", || {
+    let timeout = std::time::Duration::from_secs(120);
+    eventually_within(timeout, "the queue has the messages of both clusters", || {
         returned[0].ctl_ok(&["list_queues", "name", "messages"]).contains("q\t3")
     });
     await_complete(&returned[0], 5);
