@@ -152,7 +152,8 @@ impl Environment for NodeEnvironment<'_> {
     }
 
     fn has_record(&self, queue: QueueId) -> bool {
-        self.context.directory().vhost_of(queue).is_some()
+        // Unlike the directory, this lookup waits until a snapshot is completely installed.
+        self.queue_settings(queue).is_some()
     }
 
     fn knows_declaration(&self, queue: QueueId) -> bool {

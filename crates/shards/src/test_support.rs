@@ -51,6 +51,8 @@ pub(crate) struct FakeNode {
     pub(crate) is_cut_off: Cell<bool>,
     /// A queue whose declaration this node has not applied.
     pub(crate) unknown_queue: Cell<Option<QueueId>>,
+    /// A queue whose record this node has removed.
+    pub(crate) removed_queue: Cell<Option<QueueId>>,
     /// A queue whose settings this node has.
     pub(crate) declared_queue: Cell<Option<QueueId>>,
     pub(crate) has_older_peer: Cell<bool>,
@@ -162,8 +164,8 @@ impl Environment for &FakeNode {
         self.is_draining.get()
     }
 
-    fn has_record(&self, _: QueueId) -> bool {
-        true
+    fn has_record(&self, queue: QueueId) -> bool {
+        self.knows_declaration(queue) && self.removed_queue.get() != Some(queue)
     }
 
     fn knows_declaration(&self, queue: QueueId) -> bool {

@@ -80,6 +80,10 @@ pub(crate) trait Environment: SettingsSource + Transport {
     fn has_record(&self, queue: QueueId) -> bool;
     /// Whether the metadata has applied the declaration of this queue. The queue may have been deleted since.
     fn knows_declaration(&self, queue: QueueId) -> bool;
+    /// Whether the metadata has applied the removal of this queue's record.
+    fn knows_removal(&self, queue: QueueId) -> bool {
+        self.knows_declaration(queue) && !self.has_record(queue)
+    }
     /// Counts a buffer towards the node's memory use.
     fn hold(&self, buffer: Vec<u8>) -> Bytes;
     /// Drains the effects, and sends the resulting events.
@@ -287,7 +291,8 @@ impl Leader {
             self.proposals.entry.urgent_ops(&cx.env).deleted(queue);
             false
         });
-        for queue in self.deleted.extract_if(.., |queue| !cx.env.has_record(*queue)) {
+        // A record that this node has not applied yet would create the dropped queue again, and its removal would then take new messages.
+        for queue in self.deleted.extract_if(.., |queue| cx.env.knows_removal(*queue)) {
             self.proposals.entry.urgent_ops(&cx.env).drop_queue(queue);
         }
         cx.env.dispatch(cx.connections, cx.effects);

@@ -273,7 +273,7 @@ impl Leader {
 
     fn create(&mut self, queue: QueueId, received: &Settings, cx: &mut Context<'_, impl Environment>) {
         // The sender may not have applied the queue's deletion yet.
-        if !cx.queues.is_ended(queue) {
+        if !cx.queues.is_ended(queue) && !cx.env.knows_removal(queue) {
             let settings = self.current_settings(queue, received, &cx.env);
             cx.queues.execute(0, Op::Create { queue, settings }, cx.connections, cx.effects);
             self.proposals.entry.urgent_ops(&cx.env).create(queue);

@@ -333,6 +333,29 @@ fn rule_7_a_committed_deletion_is_not_reported_as_a_missing_queue() {
 }
 
 #[test]
+fn a_deleted_queue_stays_in_the_log_until_the_leader_has_applied_the_removal_of_its_record() {
+    let is_drop = |op: &LogOp| matches!(op, LogOp::Drop { queue: QUEUE });
+    let mut it = Fixture::new(None);
+    it.node.unknown_queue.set(Some(QUEUE));
+    it.send(1, [Op::Delete { queue: QUEUE, if_unused: false, if_empty: true, token: Some(TOKEN) }]);
+    assert!(it.queues.is_ended(QUEUE) && !it.has_proposed(is_drop));
+    it.node.unknown_queue.set(None);
+    it.turn();
+    assert!(!it.has_proposed(is_drop));
+    it.node.removed_queue.set(Some(QUEUE));
+    it.turn();
+    assert!(it.has_proposed(is_drop));
+}
+
+#[test]
+fn a_late_creation_does_not_recreate_a_queue_whose_record_is_removed() {
+    let (mut it, queue) = (Fixture::new(None), QueueId(QUEUE.0 + 1));
+    it.node.removed_queue.set(Some(queue));
+    it.send(1, [Op::Create { queue, settings: follower_settings() }]);
+    assert!(it.queues.queue(queue).is_none());
+}
+
+#[test]
 fn a_full_log_blocks_only_the_connections_that_publish() {
     let mut it = Fixture::new(None);
     let purge = || Op::Purge { queue: QUEUE, token: Some(TOKEN) };

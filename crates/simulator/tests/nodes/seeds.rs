@@ -69,6 +69,12 @@ fn a_starting_node_announces_the_shards_that_it_leads() {
     run_plan(17, Plan::Scaling);
 }
 
+/// In this seed, a leader deletes an empty queue before its metadata has applied the declaration.
+#[test]
+fn a_late_declaration_does_not_recreate_a_deleted_queue() {
+    run_plan(1004, Plan::MovingReplicas);
+}
+
 fn run_seeds(default_seeds: u64, run: fn(u64) -> Summary) {
     let seeds = match number("WARRENMQ_SIM_SEED") {
         Some(seed) => seed..seed + 1,
