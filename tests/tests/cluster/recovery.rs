@@ -285,6 +285,8 @@ fn a_recovered_node_does_not_stop_a_majority_that_kept_serving() {
     let before = refusals();
     eventually("the remaining node is refused again", || refusals() >= before + 3);
     assert!(cluster.node(1).ctl(&["ping"]).status.success(), "{}", cluster.node(1).log());
+    cluster.start_one(2);
+    Wire::open(cluster.node(2)).has_ready("orders", 3);
 }
 
 #[test]

@@ -3,6 +3,7 @@
 pub(crate) mod invitation;
 pub(crate) mod joining;
 mod move_guard;
+mod outlived_recovery;
 mod placement;
 pub(crate) mod quorum_check;
 mod restart_guard;
@@ -12,7 +13,7 @@ pub mod stored_formation;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -26,6 +27,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use self::move_guard::MoveGuard;
+use self::outlived_recovery::OutlivedRecovery;
 pub use self::placement::ClusterNode;
 use self::restart_guard::RestartGuard;
 pub use self::restart_guard::record_truncation;
@@ -92,8 +94,7 @@ pub struct Membership {
     is_unused: AtomicBool,
     /// That subscriber has received a cluster, and stops the broker.
     is_giving_way: AtomicBool,
-    /// This node has served with a majority beside a recovered node. A later loss of that majority must not dismiss it.
-    has_outlived_recovery: AtomicBool,
+    outlived_recovery: OutlivedRecovery,
     /// See [`Self::recovered_cluster`].
     recovered_cluster: watch::Sender<Option<FormerCluster>>,
 }
@@ -124,7 +125,7 @@ impl Membership {
             unconfirmed_claim: Mutex::default(),
             is_unused: AtomicBool::new(false),
             is_giving_way: AtomicBool::new(false),
-            has_outlived_recovery: AtomicBool::new(false),
+            outlived_recovery: OutlivedRecovery::load(snapshots.clone()),
             recovered_cluster: watch::Sender::default(),
         })
     }
@@ -326,9 +327,10 @@ impl Membership {
             self.recovered_cluster.send_replace(Some(cluster));
             return;
         }
-        // Both clusters then report the split, because their nodes cannot link.
-        self.has_outlived_recovery.fetch_or(self.serves_without(from), Ordering::Relaxed);
-        if !self.has_outlived_recovery.load(Ordering::Relaxed) {
+        if self.serves_without(from) {
+            // Both clusters report the split, because their nodes cannot link.
+            self.outlived_recovery.record(recovered);
+        } else if !self.outlived_recovery.is_of(recovered) {
             self.dismiss_self(Dismissal::Recovered(name));
         }
     }
