@@ -43,6 +43,7 @@ mod test_support;
 pub use capture::PinnedFiles;
 pub use context::body_cache::{BodyCache, run_eviction};
 pub use context::integrity_state::{Corruption, Integrity, IntegrityCounts, IntegritySettings};
+pub use context::loss_record::Loss;
 pub use context::outages::Outages;
 pub use context::places::Place;
 pub use context::{PendingDeadLetter, ShardContext, ShardSettings};

@@ -254,6 +254,21 @@ fn a_corrupt_or_missing_identity_is_restored_at_startup() {
 }
 
 #[test]
+fn stream_messages_that_a_catch_up_gives_up_are_reported_also_after_a_restart() {
+    let mut cluster = compacted_cluster(150);
+    cluster.lose_disk(2);
+    for number in [0, 1] {
+        flip(&files(&cluster.node(number).data_dir().join("streams"), ".segment")[0], 10_000);
+    }
+    cluster.start_missing();
+    cluster.is_whole();
+    cluster.stop(2);
+    cluster.start_one(2);
+    let problems = String::from_utf8_lossy(&cluster.node(2).ctl(&["problems"]).stdout).into_owned();
+    assert!(problems.contains("messages of a stream are corrupt on every replica"), "{problems}");
+}
+
+#[test]
 fn a_single_node_reports_corruption_that_it_cannot_repair() {
     let node = Node::start_with(CONFIG);
     declare(&node);

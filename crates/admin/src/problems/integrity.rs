@@ -7,6 +7,8 @@ use crate::Admin;
 
 /// A repair is listed for this many milliseconds, because it can be the first sign of a failing disk.
 const REPAIR_LISTED_MS: u64 = 24 * 3600 * 1000;
+/// A loss is listed for this many milliseconds, so that it outlasts a long catch-up and a weekend.
+const LOSS_LISTED_MS: u64 = 7 * 24 * 3600 * 1000;
 
 impl Admin {
     pub(super) fn problems_of_stored_data(&self) -> Vec<Problem> {
@@ -42,15 +44,16 @@ impl Admin {
             ));
         }
         let has_skipped = self.node.peers().members().len() <= 1 && self.node.store().segments().has_lost();
-        let skipped = has_skipped.then(|| "A read has skipped corrupt messages in a queue segment".to_owned());
-        problems.extend(integrity.last_loss().or(skipped).map(|cause| {
+        let skipped = has_skipped.then(|| ("A read has skipped corrupt messages in a queue segment".to_owned(), None));
+        let loss = integrity.last_loss().filter(|loss| loss.at_ms > clock::system_ms().saturating_sub(LOSS_LISTED_MS));
+        problems.extend(loss.map(|loss| (loss.description, Some(loss.at_ms))).or(skipped).map(|(cause, since_ms)| {
             problem(
                 "corruption_not_repaired",
                 Severity::Warning,
                 format!("Node {node} may have lost messages to corruption"),
                 cause,
-                "Check the disk. Read the corrupt or quarantined file with `warrenmq salvage`, or restore a backup. A restart clears this problem",
-                None,
+                "Check the disk. Read the corrupt or quarantined file with `warrenmq salvage`, or restore a backup. This problem is listed for up to seven days",
+                since_ms,
             )
         }));
         let mut repaired = integrity.repaired();

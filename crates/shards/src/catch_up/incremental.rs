@@ -225,7 +225,8 @@ impl CatchUp {
                 break;
             }
             let stream = context.store().streams().of(id.0);
-            let staged = blocking(move || stage(&stream, offset, &supply, end)).await;
+            let staging_context = Arc::clone(&context);
+            let staged = blocking(move || stage(&staging_context, &stream, offset, &supply, end)).await;
             if staged.map_err(StorageError::io("write streams in", context.store().dir()))? {
                 self.has_staged = true;
                 self.checkpoint_if_due().await?;
@@ -295,7 +296,7 @@ fn staged_end(context: &ShardContext, id: QueueId) -> u64 {
 }
 
 /// Returns whether the staged end has advanced.
-fn stage(stream: &Stream, offset: u64, supply: &Supply, end: u64) -> io::Result<bool> {
+fn stage(context: &ShardContext, stream: &Stream, offset: u64, supply: &Supply, end: u64) -> io::Result<bool> {
     match *supply {
         Supply::Chunks { ref bytes, starts_segment } => stream.stage(bytes, starts_segment, end),
         Supply::Expired(first) => stream.stage_from(first.min(end)).map(|()| true),
@@ -307,6 +308,8 @@ fn stage(stream: &Stream, offset: u64, supply: &Supply, end: u64) -> io::Result<
                 messages,
                 "messages are corrupt on every replica and are lost"
             );
+            let loss = format!("{messages} messages of a stream are corrupt on every replica, from offset {offset} on");
+            context.integrity().record_loss(loss);
             stream.stage_gap(next.min(end)).map(|()| true)
         }
         Supply::Unavailable => Ok(false),

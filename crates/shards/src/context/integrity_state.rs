@@ -9,10 +9,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use replication::DataLoss;
 use runtime::clock;
-use storage::{FileId, StorageError};
+use storage::{FileId, Snapshots, StorageError};
 use tokio::sync::{Notify, Semaphore};
 use topology::ShardId;
 
+use super::loss_record::{Loss, LossRecord};
 use crate::rate_limit::RateLimit;
 
 /// The most unrepaired findings that are tracked. The next scrub finds the others again.
@@ -93,7 +94,6 @@ pub struct IntegrityCounts {
 struct State {
     open: BTreeMap<Subject, Corruption>,
     repaired: VecDeque<Corruption>,
-    last_loss: Option<String>,
     counts: IntegrityCounts,
     /// The estimated remaining bytes of each shard that is catching up.
     remaining: BTreeMap<ShardId, u64>,
@@ -105,6 +105,7 @@ struct State {
 #[derive(Debug)]
 pub struct Integrity {
     state: Mutex<State>,
+    losses: LossRecord,
     pub(super) data_loss: OnceLock<DataLoss>,
     /// The free disk space below which the disk alarm is set.
     pub(crate) disk_free_limit_bytes: AtomicU64,
@@ -117,9 +118,10 @@ pub struct Integrity {
 }
 
 impl Integrity {
-    pub(crate) fn new(settings: IntegritySettings) -> Self {
+    pub(crate) fn new(settings: IntegritySettings, snapshots: Snapshots) -> Self {
         Self {
             state: Mutex::default(),
+            losses: LossRecord::load(snapshots),
             data_loss: OnceLock::new(),
             disk_free_limit_bytes: AtomicU64::new(0),
             new_finding: Notify::new(),
@@ -154,13 +156,13 @@ impl Integrity {
         self.state.lock().repaired.iter().cloned().collect()
     }
 
-    /// Describes the last corruption of queue messages that has ended without a repair.
-    pub fn last_loss(&self) -> Option<String> {
-        self.state.lock().last_loss.clone()
+    /// The last corruption of messages that has ended without a repair, also from before a restart.
+    pub fn last_loss(&self) -> Option<Loss> {
+        self.losses.last()
     }
 
     pub(crate) fn record_loss(&self, description: String) {
-        self.state.lock().last_loss = Some(description);
+        self.losses.record(description);
     }
 
     /// An estimate of the bytes that catch-up still has to fetch. `None` if no shard is catching up.

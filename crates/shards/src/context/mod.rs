@@ -3,6 +3,7 @@
 pub(crate) mod body_cache;
 mod dead_letter_sources;
 pub(crate) mod integrity_state;
+pub(crate) mod loss_record;
 pub(crate) mod outages;
 pub(crate) mod places;
 mod queue_settings;
@@ -121,6 +122,7 @@ impl ShardContext {
     ) -> Self {
         let (memory, groups) = (Arc::<MessageMemory>::default(), membership.groups());
         let own_shards = groups.table().capacity();
+        let integrity = Integrity::new(settings.integrity, store.snapshots().clone());
         Self {
             body_cache: BodyCache::new(Arc::clone(&memory), settings.body_budget_bytes, own_shards),
             outages: Outages::new(own_shards),
@@ -146,7 +148,7 @@ impl ShardContext {
             copied_bytes: AtomicU64::new(0),
             pins: Mutex::new(0),
             do_clocks_disagree: AtomicBool::new(false),
-            integrity: Integrity::new(settings.integrity),
+            integrity,
         }
     }
 
