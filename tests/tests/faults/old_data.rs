@@ -6,10 +6,12 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::time::UNIX_EPOCH;
 
 use amq_protocol::types::AMQPValue;
 use stream_protocol::request::{Call, OffsetSpec};
 use warrenmq_tests::bytes::Options;
+use warrenmq_tests::clock::FakeClock;
 use warrenmq_tests::cluster::{Cluster, NAMES};
 use warrenmq_tests::http::WITH_API;
 use warrenmq_tests::methods::{consume, qos, queue_declare, reject, table, text};
@@ -574,6 +576,24 @@ fn a_node_that_has_applied_a_config_argument_still_requires_its_file() {
     let mut c = Wire::open(&node);
     c.has_ready("q", 1);
     assert_eq!(c.take_text("q").as_deref(), Some("confirmed"));
+}
+
+/// Node `c` gave up a corrupt stream chunk. Node `a` was then recovered, while `b` and `c` kept serving and confirmed three messages.
+#[test]
+fn the_records_of_a_loss_and_of_an_outlived_recovery_are_read() {
+    /// A few minutes after the loss, in seconds since 1970. `problems` lists a loss for a limited time.
+    const WRITTEN_AT: i64 = 1_798_731_000;
+    let Some(clock) = FakeClock::new() else { return };
+    clock.set_error(WRITTEN_AT - UNIX_EPOCH.elapsed().expect("a later time").as_secs().cast_signed());
+    let cluster = Cluster::start_many(&vec!["cluster.full_restart_timeout = 500\n".to_owned(); 3], |setup| {
+        let data = setup.data_dir.as_ref().expect("each node has a directory");
+        unpack("loss-and-split", &data.file_name().expect("the node's name").to_string_lossy(), data);
+        clock.install(setup);
+    });
+    for text in ["belong to different clusters", "corrupt on every replica"] {
+        eventually(text, || String::from_utf8_lossy(&cluster.node(2).ctl(&["problems"]).stdout).contains(text));
+    }
+    Wire::open(cluster.node(1)).has_ready("orders", 3);
 }
 
 #[test]
