@@ -293,19 +293,18 @@ impl Node {
 
     /// The highest metadata index that declared a queue of a durable shard.
     async fn last_declaration_in_shards(&self) -> u64 {
-        let mut highest = 0;
         for shard in self.shards.table().durable_slots() {
-            let queues = loop {
+            loop {
                 let (reply, response) = tokio::sync::oneshot::channel();
                 self.shards.mailbox(shard).send(ShardInput::Query(Query::Survey(None, reply)));
                 match response.await {
-                    Ok(queues) => break queues,
-                    // Only a leader responds.
+                    Ok(_) => break,
+                    // Only a leader responds. It has applied its whole log.
                     Err(_) => tokio::time::sleep(LEADER_POLL_INTERVAL).await,
                 }
-            };
-            highest = queues.iter().map(|(queue, _)| metadata::index_of(*queue)).fold(highest, u64::max);
+            }
         }
-        highest
+        let queues = self.shards.table().shard_ids().filter_map(|shard| self.shards.highest_queue_id(shard));
+        queues.max().map_or(0, metadata::index_of)
     }
 }

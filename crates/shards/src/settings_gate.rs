@@ -32,6 +32,8 @@ pub(crate) struct SettingsGate {
     pub(crate) has_delivery_limit: bool,
     /// A queue has been set to deliver before the sync.
     pub(crate) delivers_early: bool,
+    /// The queues that this node's metadata lacked when it became the leader. They have placeholder settings.
+    undeclared: Vec<QueueId>,
     /// The result of this turn's check of the lease.
     is_current: Option<bool>,
     lease: LeaseCheck,
@@ -39,8 +41,8 @@ pub(crate) struct SettingsGate {
 
 impl SettingsGate {
     /// A gate that is closed until the node has had the lease once. A new leader could otherwise miss a pause or a group policy.
-    pub(crate) fn for_new_leader() -> Self {
-        Self { is_current: Some(false), ..Self::default() }
+    pub(crate) fn for_new_leader(undeclared: Vec<QueueId>) -> Self {
+        Self { is_current: Some(false), undeclared, ..Self::default() }
     }
 
     /// Records that a queue has these settings.
@@ -98,11 +100,21 @@ impl SettingsGate {
     /// Applies the settings that have changed in this node's metadata.
     pub(crate) fn apply_changes(&mut self, source: &impl SettingsSource, shard: &mut Shard) {
         for queue in source.take_changed_settings().into_iter().flatten() {
-            if let Some(settings) = source.queue_settings(queue) {
-                self.note(&settings);
-                shard.reconfigure(queue, settings);
-            }
+            self.apply_current(queue, source, shard);
         }
+        if !self.undeclared.is_empty() {
+            let mut undeclared = std::mem::take(&mut self.undeclared);
+            undeclared.retain(|&queue| shard.queue(queue).is_some() && !self.apply_current(queue, source, shard));
+            self.undeclared = undeclared;
+        }
+    }
+
+    /// Returns `false` if this node's metadata lacks the queue.
+    fn apply_current(&mut self, queue: QueueId, source: &impl SettingsSource, shard: &mut Shard) -> bool {
+        let Some(settings) = source.queue_settings(queue) else { return false };
+        self.note(&settings);
+        shard.reconfigure(queue, settings);
+        true
     }
 
     /// Whether an op rejects messages, or requeues messages that can exceed a delivery limit.

@@ -9,7 +9,7 @@ use durable::Store;
 use inboxes::{ClientInput, ShardInput, ShardSlot, wait_for_input};
 use metadata::Directory;
 use parking_lot::Mutex;
-use queue::{Batch, Op};
+use queue::{Batch, Op, QueueId};
 use replication::Membership;
 use runtime::{YieldPolicy, abort_on_panic, clock};
 use topology::{ConnectionId, ShardId};
@@ -95,6 +95,11 @@ impl Shards {
     /// The size of the messages in this node's replica of a shard. It visits every queue of the shard.
     pub fn replica_bytes(&self, id: ShardId) -> Option<u64> {
         self.with_replica(id, |replica| replica.state().stored_bytes())
+    }
+
+    /// The highest ID of a queue in this node's replica of a shard. A deleted queue counts until the log has dropped it.
+    pub fn highest_queue_id(&self, id: ShardId) -> Option<QueueId> {
+        self.with_replica(id, |replica| replica.state().queues.logged_queues().map(|(queue, _)| queue).max())?
     }
 
     fn durable_task(&self, id: ShardId) -> Option<Arc<SharedTask>> {

@@ -55,6 +55,8 @@ pub(crate) struct FakeNode {
     pub(crate) removed_queue: Cell<Option<QueueId>>,
     /// A queue whose settings this node has.
     pub(crate) declared_queue: Cell<Option<QueueId>>,
+    /// The limits of `declared_queue`.
+    pub(crate) declared_limits: RefCell<Option<Box<queue::QueueLimits>>>,
     pub(crate) has_older_peer: Cell<bool>,
     pub(crate) dead_node: Cell<Option<MemberId>>,
     pub(crate) disconnected_timeout_ms: Cell<u64>,
@@ -103,7 +105,8 @@ impl SettingsSource for &FakeNode {
     }
 
     fn queue_settings(&self, queue: QueueId) -> Option<Settings> {
-        (self.declared_queue.get() == Some(queue)).then(durable::follower_settings)
+        let settings = || Settings { limits: self.declared_limits.borrow().clone(), ..durable::follower_settings() };
+        (self.declared_queue.get() == Some(queue)).then(settings)
     }
 
     fn available_for_ms(&self) -> u64 {

@@ -162,6 +162,9 @@ impl Leader {
         cx.queues.keep_ended();
         cx.queues.set_term(election.term);
         let started_ms = time_ms().0;
+        let unrecorded = cx.queues.queues().map(|(queue, _)| queue).filter(|queue| !records.contains_key(queue));
+        let (removed, undeclared): (Vec<_>, _) =
+            unrecorded.partition(|queue| metadata::index_of(*queue) <= election.metadata_index);
         let mut leader = Self {
             term: election.term,
             reports: Reports {
@@ -172,13 +175,11 @@ impl Leader {
                 disconnected: BTreeSet::new(),
                 due_at_ms: Some(started_ms),
             },
-            settings: SettingsGate::for_new_leader(),
+            settings: SettingsGate::for_new_leader(undeclared),
             results: cx.applied.results.clone(),
             ..Self::default()
         };
-        let is_deleted =
-            |queue: &QueueId| !records.contains_key(queue) && metadata::index_of(*queue) <= election.metadata_index;
-        for queue in cx.queues.queues().map(|(queue, _)| queue).filter(is_deleted).collect::<Vec<_>>() {
+        for queue in removed {
             tracing::debug!(?queue, "deleting a queue that is no longer in the metadata");
             cx.queues.end_queue(queue);
             leader.proposals.entry.urgent_ops(&cx.env).drop_queue(queue);

@@ -273,7 +273,13 @@ impl Leader {
 
     fn create(&mut self, queue: QueueId, received: &Settings, cx: &mut Context<'_, impl Environment>) {
         // The sender may not have applied the queue's deletion yet.
-        if !cx.queues.is_ended(queue) && !cx.env.knows_removal(queue) {
+        if cx.env.knows_removal(queue) {
+            return;
+        }
+        if cx.queues.is_ended(queue) {
+            // A replica that lacked the record when it applied the deletion has not requested its removal.
+            self.proposals.entry.urgent_ops(&cx.env).deleted(queue);
+        } else {
             let settings = self.current_settings(queue, received, &cx.env);
             cx.queues.execute(0, Op::Create { queue, settings }, cx.connections, cx.effects);
             self.proposals.entry.urgent_ops(&cx.env).create(queue);

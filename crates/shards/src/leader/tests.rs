@@ -356,6 +356,30 @@ fn a_late_creation_does_not_recreate_a_queue_whose_record_is_removed() {
 }
 
 #[test]
+fn a_deletion_is_logged_again_when_the_declaration_arrives_after_it() {
+    let mut it = Fixture::new(None);
+    it.node.unknown_queue.set(Some(QUEUE));
+    it.send(1, [Op::Delete { queue: QUEUE, if_unused: false, if_empty: false, token: Some(TOKEN) }]);
+    it.commit();
+    it.node.unknown_queue.set(None);
+    it.send(2, [Op::Create { queue: QUEUE, settings: follower_settings() }]);
+    assert!(it.has_proposed(|op| matches!(op, LogOp::Used { queue: QUEUE, until_ms: queue::Journal::DELETED })));
+    assert!(it.queues.is_ended(QUEUE));
+}
+
+#[test]
+fn a_new_leader_applies_the_settings_of_a_late_declaration_before_it_serves() {
+    let (mut it, queue) = (Fixture::new(None), QueueId(1 << 32));
+    it.send(1, [Op::Create { queue, settings: follower_settings() }]);
+    it.fail_over();
+    it.node.declared_queue.set(Some(queue));
+    it.node.declared_limits.replace(Some(Box::new(limit_of_one())));
+    let (leader, mut cx) = it.split();
+    leader.begin_turn(&mut cx);
+    assert_eq!(it.queues.queue(queue).unwrap().settings().limits.as_deref(), Some(&limit_of_one()));
+}
+
+#[test]
 fn a_full_log_blocks_only_the_connections_that_publish() {
     let mut it = Fixture::new(None);
     let purge = || Op::Purge { queue: QUEUE, token: Some(TOKEN) };
