@@ -542,8 +542,33 @@ fn a_replacement_without_a_list_hands_over_to_the_recovered_cluster() {
 }
 
 #[test]
-fn a_replacement_that_the_survivor_admitted_without_a_majority_joins_after_the_recovery() {
-    // The metadata leader appends the admission if the replacement connects before it steps down.
+fn two_members_keep_their_place_after_a_start_on_empty_directories() {
+    // The metadata leader must not have stepped down when the empty nodes connect.
+    let mut cluster = Cluster::start_with("cluster.election_timeout = 3000\n");
+    fill(cluster.node(0), "orders", "quorum", 10);
+    cluster.is_whole();
+    let leader = crate::mqtt::metadata_leader(&cluster);
+    let others = [1, 2].map(|offset| (leader + offset) % 3);
+    others.into_iter().for_each(|number| cluster.kill(number));
+    let empty = tempfile::tempdir().expect("a temporary directory");
+    let start_empty = |number: usize| {
+        Starting::begin(Setup { data_dir: Some(empty.path().join(NAMES[number])), ..cluster.setup(number).clone() })
+    };
+    let (mistaken, node) = (others.map(start_empty), cluster.node(leader));
+    eventually("the leader steps down", || !node.ctl_ok(&["metadata_store_status"]).contains("leader"));
+    for starting in mistaken {
+        eventually("the empty node stops", || starting.ctl(&["stop"]).0 == 0);
+        assert!(starting.end().is_err(), "an empty node has become ready");
+    }
+    others.into_iter().for_each(|number| cluster.start_one(number));
+    cluster.is_whole();
+    assert!(!cluster.node(leader).log().contains("replaces=true"));
+    others.into_iter().for_each(|number| Wire::open(cluster.node(number)).has_ready("orders", 10));
+}
+
+#[test]
+fn a_replacement_that_connects_to_the_survivor_before_the_recovery_joins_after_it() {
+    // The replacement connects before the metadata leader steps down.
     let mut cluster = Cluster::start_with("cluster.election_timeout = 3000\n");
     fill(cluster.node(0), "orders", "quorum", 10);
     cluster.is_whole();
@@ -552,9 +577,7 @@ fn a_replacement_that_the_survivor_admitted_without_a_majority_joins_after_the_r
     lost.into_iter().for_each(|number| cluster.lose_disk(number));
     let replacement = Starting::begin(cluster.setup(lost[0]).clone());
     let node = cluster.node(survivor);
-    eventually("the survivor admits the replacement or steps down", || {
-        node.log().contains("replaces=true") || !node.ctl_ok(&["metadata_store_status"]).contains("leader")
-    });
+    eventually("the survivor steps down", || !node.ctl_ok(&["metadata_store_status"]).contains("leader"));
     cluster.stop(survivor);
     assert_recovers(&cluster, data_dir(&cluster, survivor));
     cluster.start_one(survivor);

@@ -89,6 +89,10 @@ impl ReplicatedMetadata {
                     }
                     continue;
                 }
+                // Otherwise the old member's own vote would commit its removal, if it returns with its data.
+                if before.is_some() && !self.is_majority_connected(is_up) {
+                    continue;
+                }
                 let before = before.map(|(member, _)| *member);
                 let is_standby = peers.iter().any(|it| it.member.raw() == member && it.wants_standby == Some(true))
                     && !before.is_some_and(|old| self.is_needed_voter(old));
@@ -110,6 +114,12 @@ impl ReplicatedMetadata {
             changes.push(ClusterOp::AddNode { member, node });
         }
         changes.into_iter().for_each(|change| self.conclude(change));
+    }
+
+    /// Whether this node and the connected ones are a majority of the metadata voters.
+    fn is_majority_connected(&self, is_up: impl Fn(u64) -> bool) -> bool {
+        let is_connected = |voter: MemberId| voter == self.peers.me() || is_up(voter.raw());
+        self.shards.groups().view(METADATA).is_some_and(|view| view.configuration.quorum(is_connected))
     }
 
     /// Whether the replacement of this member must vote, even with `cluster.standby`. A promoted standby can still have that setting.
