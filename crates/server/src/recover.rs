@@ -89,7 +89,7 @@ pub(crate) fn run(args: &RecoverArgs) -> anyhow::Result<()> {
     supervisor::remove_marker(&settings.data_dir);
     Ok(writeln!(
         out,
-        "Start this node to complete the recovery. Then start the replacement nodes with empty data directories."
+        "Start this node to complete the recovery, and verify its data with `warrenmq ctl scrub`. Then start the replacement nodes with empty data directories."
     )?)
 }
 

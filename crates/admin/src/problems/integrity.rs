@@ -28,7 +28,10 @@ impl Admin {
                 "No other node has a copy of the data. Check the disk, and restore a backup if the messages are needed. \
                  To discard data that the disk cannot read, restart the node once with --accept-damage"
             }
-            _ => "The node repairs the file from another replica. Start all nodes that are down, and check the disk",
+            _ => {
+                "The node repairs the file from another replica. Start all nodes that are down, and check the disk. If the other nodes \
+                 are still catching up from this one, keep its data directory, and see \"Read errors\" in docs/data-integrity.md"
+            }
         };
         let mut problems = Vec::new();
         for corruption in integrity.unrepaired() {
