@@ -327,6 +327,36 @@ fn a_handover_keeps_its_backup_if_a_stream_exceeds_its_size_limit() {
 }
 
 #[test]
+fn a_stream_that_gets_a_publish_during_a_handover_is_left_out() {
+    let (_directory, [mut a, mut b, mut c]) = joined_nodes(true);
+    [&mut a, &mut b, &mut c].into_iter().for_each(Node::kill);
+    fs::remove_dir_all(c.data_dir()).expect("the data directory exists");
+    let c = Node::start_as(c.setup().clone());
+    catch_up_and_repair::declare(&c);
+    catch_up_and_repair::fill(&c, 0..10);
+    // The merge needs several syncs between the declaration of the stream and its first message.
+    let returning = [&a, &b].map(|node| {
+        let mut slow = node.setup().clone();
+        slow.config.get_or_insert_default().push_str("message_log.sync_delay = 50\n");
+        Starting::begin(slow)
+    });
+    let [a, _b] = returning.map(|node| node.end().unwrap_or_else(|refusal| panic!("{}", refusal.reason())));
+    let mut client = Wire::open(&a);
+    client.call(confirm::Select::default());
+    eventually("the node gives way", || c.data_dir().join("before-reset-1").exists());
+    eventually("the merge begins", || c.log().contains("restore started"));
+    eventually("the handover is complete", || {
+        client.publish("", "stream", "published to the cluster");
+        c.log().contains("handed over the definitions and messages")
+    });
+    assert!(!c.log().contains("--if-exists replace"), "{}", c.log());
+    let problems = String::from_utf8_lossy(&c.ctl(&["problems"]).stdout).into_owned();
+    assert!(!problems.contains("was interrupted"), "{problems}");
+    // On a busy host, the merge can end before the first publish.
+    assert_eq!(problems.contains("not-handed-over.wmqbackup"), c.log().contains("with exceptions"), "{problems}");
+}
+
+#[test]
 fn a_handover_continues_after_a_disk_alarm() {
     let (_directory, [mut a, mut b, mut c]) = joined_nodes(true);
     [&mut a, &mut b, &mut c].into_iter().for_each(Node::kill);

@@ -211,12 +211,17 @@ impl Admin {
             self.store_incomplete(&claim, &incomplete).await?;
         }
         published.and(committed)?;
+        // A repeated merge would leave these streams out too, because they have messages now.
         ensure!(
-            rejected.is_empty(),
+            rejected.is_empty() || plan.if_exists == IfExists::Merge,
             "{} rejected messages after a publish, a deletion or a leader change. Stop the publishers, including those of bound \
-             exchanges. Then restore each such stream with --queue and --if-exists replace",
+             exchanges. Then restore each such stream with --queue and --if-exists replace, which removes the messages that clients \
+             have published to it",
             Vec::from_iter(rejected.into_values()).join(", ")
         );
+        let left_out =
+            |stream| format!("messages of {stream}, which had a publish, a deletion or a leader change meanwhile");
+        report.problems.extend(rejected.into_values().map(left_out));
 
         // The restored queues and bindings have used memory that the plan does not estimate.
         if self.has_memory_for_retained(&plan.manifest, plan.if_exists, &mut report).await {

@@ -30,7 +30,8 @@ impl Admin {
             }
             _ => {
                 "The node repairs the file from another replica. Start all nodes that are down, and check the disk. If the other nodes \
-                 are still catching up from this one, keep its data directory, and see \"Read errors\" in docs/data-integrity.md"
+                 are still catching up from this one, keep its data directory, and see \"Read errors\" in docs/data-integrity.md. A stream \
+                 chunk that is corrupt on all replicas stays listed until retention removes it"
             }
         };
         let mut problems = Vec::new();

@@ -52,7 +52,8 @@ impl Admin {
                 object: ("queue", Some(vhost.name().to_owned()), record.name.to_string()),
                 title: format!("Queue '{}' may lack messages of its backup", record.name),
                 cause: "A restore was interrupted".to_owned(),
-                next_step: "Repeat the `warrenmq restore` command, or delete the queue".to_owned(),
+                next_step: "Repeat the `warrenmq restore` command. Replacing or deleting the queue also clears this problem, but removes \
+                            the messages that clients have published to it".to_owned(),
                 since_ms: None,
                 weight: 0,
             })
