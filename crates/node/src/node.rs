@@ -192,7 +192,7 @@ impl Node {
             ),
             Dismissal::Removed(other) => format!(
                 "Node {this} thinks it's clustered with node {other}, but {other} disagrees: this node was removed from \
-                 the cluster. Start it with an empty data directory to rejoin as a new node"
+                 the cluster. Start it with an empty data directory to rejoin as a new node, and keep the old one until all nodes have all data"
             ),
         };
         if let Err(error) = self.shards.store().record_dismissal(&reason) {
