@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use broker::recovery::{self, GroupCopy, LocalCopy, Member};
-use broker::{RunningNode, Settings, StartError};
+use broker::{MemberId, RunningNode, Settings, StartError};
 use clap::Args;
 use time::OffsetDateTime;
 use tokio::net::TcpStream;
@@ -241,6 +241,9 @@ fn probe(
     Ok(peers)
 }
 
+const OUTDATED_ADVICE: &str = "If the running nodes serve clients, move this data directory away, keep it, and start this node empty. \
+    Otherwise recover one of them, or stop them first";
+
 /// Refuses a recovery that is impossible or unnecessary.
 fn check(copy: &LocalCopy, running: &[RunningNode]) -> anyhow::Result<()> {
     if copy.groups.first().is_none_or(|metadata| metadata.configuration.is_empty()) {
@@ -249,17 +252,18 @@ fn check(copy: &LocalCopy, running: &[RunningNode]) -> anyhow::Result<()> {
     let is_known = |node: &RunningNode| copy.members.iter().any(|member| member.id == node.id);
     if let Some(newer) = running.iter().find(|node| node.has_data && !is_known(node)) {
         bail!(
-            "this copy is outdated: node {} has joined the cluster since, and is running. If the running nodes are a majority, start \
-             this node with an empty data directory. Otherwise recover one of them, or stop them first",
+            "this copy is outdated: node {} has joined the cluster since, and is running. {OUTDATED_ADVICE}",
             newer.name.escape_debug()
         );
     }
-    // The majority check below is valid only if the member list of this copy is current.
-    for node in running.iter().filter(|node| node.has_data) {
-        if let Some(removed) = copy.members.iter().find(|member| node.unlisted.contains(&member.id)) {
+    // The majority check below is valid only if the member list of this copy is current. A replaced member can still vote in a shard,
+    // but this copy knows of its removal, and is newer than its list.
+    for node in running.iter().filter(|node| node.has_data && !is_replaced(copy, node.id)) {
+        if let Some(removed) =
+            copy.members.iter().find(|it| node.unlisted.contains(&it.id) && !is_replaced(copy, it.id))
+        {
             bail!(
-                "this copy is outdated: the running node {} does not list {} as a member. If the running nodes are a majority, start \
-                 this node with an empty data directory. Otherwise recover one of them, or stop them first",
+                "this copy is outdated: the running node {} does not list {} as a member. {OUTDATED_ADVICE}",
                 node.name.escape_debug(),
                 removed.name.escape_debug()
             );
@@ -280,6 +284,13 @@ fn check(copy: &LocalCopy, running: &[RunningNode]) -> anyhow::Result<()> {
          node, and run `rabbitmq-queues recover_shard` for each shard that `problems` lists"
     );
     Ok(())
+}
+
+/// Whether the metadata group of this copy has another member of the same name in place of this one.
+fn is_replaced(copy: &LocalCopy, id: MemberId) -> bool {
+    let is_current = |id| copy.groups.first().is_some_and(|metadata| metadata.configuration.contains(id));
+    let name = copy.members.iter().find(|member| member.id == id).map(|member| &member.name);
+    !is_current(id) && copy.members.iter().any(|member| Some(&member.name) == name && is_current(member.id))
 }
 
 /// Refuses a recovery if a member could be running at an address that this node has not stored. `listed` is the number of
@@ -342,7 +353,7 @@ fn format_time(unix_ms: u64) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use cluster::{Configuration, MemberId};
+    use cluster::Configuration;
 
     use super::*;
 
@@ -366,6 +377,25 @@ mod tests {
         let refusal = check(&copy, &running).expect_err("the metadata has a majority").to_string();
         assert!(refusal.contains("recover_shard"), "{refusal}");
         assert!(check(&copy, &running[..1]).is_ok());
+    }
+
+    #[test]
+    fn the_member_list_of_a_replaced_node_does_not_make_a_copy_outdated() {
+        let [a, b, c, new_b, new_c] = [1, 2, 3, 4, 5].map(|raw| MemberId::from_raw(raw).expect("it is not zero"));
+        let group =
+            |voters| GroupCopy { configuration: Configuration::of_voters(voters), last_index: 1, last_write_ms: None };
+        let members = [(a, "a"), (b, "b"), (c, "c"), (new_b, "b"), (new_c, "c")];
+        let mut copy = LocalCopy {
+            cluster: [0; 16],
+            me: a,
+            members: members.map(|(id, name)| Member { id, name: name.into(), address: String::new() }).into(),
+            groups: vec![group([a, new_b, new_c]), group([a, b, c])],
+            missing_queues: None,
+        };
+        let running = [RunningNode { id: c, name: "c".into(), has_data: true, unlisted: vec![b, new_c] }];
+        assert!(check(&copy, &running).is_ok());
+        copy.groups[0] = group([a, b, c]);
+        assert!(check(&copy, &running).expect_err("c knows of a later change").to_string().contains("outdated"));
     }
 
     #[test]
