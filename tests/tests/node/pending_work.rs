@@ -118,6 +118,9 @@ fn dead_letters_whose_policy_is_cleared_wait_for_a_new_one_after_a_restart() {
     node.restart();
     let mut c = Wire::open(&node);
     c.has_ready("work", 1);
+    eventually("the messages are reported", || {
+        node.ctl_ok(&["problems"]).contains("Queue 'work' cannot send 5 dead-lettered messages")
+    });
     c.call(durable("dead"));
     node.ctl_ok(&["set_policy", "new", "^work$", r#"{"dead-letter-exchange":"","dead-letter-routing-key":"dead"}"#]);
     c.has_ready("dead", MESSAGES);

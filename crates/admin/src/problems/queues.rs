@@ -34,6 +34,7 @@ impl Admin {
                 problems.extend(about.full());
                 problems.extend(record.is_paused.then(|| about.paused()));
                 problems.extend(about.missing_exchange(&topology));
+                problems.extend(about.stranded_dead_letters());
                 let (ready, published) = (figures.counts.ready, figures.tally.published);
                 if ready == 0 || figures.counts.consumers > 0 || !expects_consumers(record) {
                     continue;
@@ -197,6 +198,20 @@ impl About<'_> {
             some => format!("Add consumers (currently {some}), or raise max-length or max-length-bytes in its policy"),
         };
         Some(self.problem("queue_full", severity, title, limit, next_step))
+    }
+
+    /// A leader that has loaded its metadata from a later snapshot does not know the removed exchange.
+    fn stranded_dead_letters(&self) -> Option<Problem> {
+        let (name, count) = (&self.record.name, self.figures.dead_letters);
+        (count > 0 && self.record.settings.dead_letter_exchange.is_none()).then(|| {
+            self.problem(
+                "stranded_dead_letters",
+                Severity::Warning,
+                format!("Queue '{name}' cannot send {count} dead-lettered messages"),
+                "Its dead-letter exchange was removed before they had reached their targets".to_owned(),
+                "If this persists, set a dead-letter exchange in the queue's policy again".to_owned(),
+            )
+        })
     }
 
     /// Its dead letters are lost.
