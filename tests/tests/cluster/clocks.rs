@@ -286,6 +286,22 @@ fn messages_that_follow_a_forward_step_of_all_nodes_do_not_age_by_it() {
 }
 
 #[test]
+fn a_message_that_is_released_during_a_forward_step_arrives_when_the_step_is_undone() {
+    let Some(clock) = FakeClock::new() else { return };
+    let node = start_single(&clock);
+    fill(&node);
+    // An action skips messages that can be due already.
+    clock.set_error(120);
+    eventually("the node sees the step", || has_seen_step(&node));
+    std::thread::scope(|scope| {
+        scope.spawn(|| node.ctl_ok(&["reschedule_delayed_messages", "later", "--delay", "0"]));
+        eventually("the action starts", || node.log().contains("messages.reschedule"));
+        clock.set_error(0);
+    });
+    Wire::open(&node).has_ready("delayed", 1);
+}
+
+#[test]
 fn a_forward_step_that_is_undone_postpones_no_expiry_in_a_durable_queue() {
     let Some(clock) = FakeClock::new() else { return };
     let node = start_single(&clock);

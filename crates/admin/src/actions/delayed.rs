@@ -61,6 +61,8 @@ pub(super) async fn run(shared: &Arc<Administration>, action: &Action, filter: &
     let (admin, wanted) = (Admin::new(shared), &action.wanted);
     let queues = admin.delay_queues(&wanted.vhost, &wanted.queue).map_err(|error| error.to_string())?;
     let due_ms = match wanted.deed {
+        // The upper bound of the time can be far ahead during a clock step, and these messages cannot be early.
+        Deed::Reschedule(0) => Some(clock::now_ms()),
         Deed::Reschedule(delay_ms) => Some(clock::latest_ms().saturating_add(delay_ms)),
         _ => None,
     };
