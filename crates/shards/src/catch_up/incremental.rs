@@ -308,7 +308,9 @@ fn stage(context: &ShardContext, stream: &Stream, offset: u64, supply: &Supply, 
                 messages,
                 "messages are corrupt on every replica and are lost"
             );
-            let loss = format!("{messages} messages of a stream are corrupt on every replica, from offset {offset} on");
+            let loss = format!(
+                "At least {messages} messages of a stream are corrupt on every replica, from offset {offset} on"
+            );
             context.integrity().record_loss(loss);
             stream.stage_gap(next.min(end)).map(|()| true)
         }

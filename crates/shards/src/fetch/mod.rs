@@ -161,7 +161,7 @@ impl Fetcher {
             let shard = self.shard_id;
             self.context
                 .integrity()
-                .record_loss(format!("{lost} messages of shard {shard} are corrupt on every replica"));
+                .record_loss(format!("At least {lost} messages of shard {shard} are corrupt on every replica"));
         }
         messages.sort_unstable_by_key(|message| (message.queue, message.sequence));
         spans.advance(&covered);
