@@ -36,6 +36,8 @@ pub struct LocalCopy {
     pub me: MemberId,
     /// The members that the node last knew of, including itself.
     pub members: Vec<Member>,
+    /// The members that this copy's metadata has removed. They stay in the Raft groups until other nodes have their data.
+    pub removed: Vec<MemberId>,
     /// The metadata group, followed by the durable shards.
     pub groups: Vec<GroupCopy>,
     /// The virtual host and name of each queue in the shards that were placed on other nodes, or that a standby has not received.
@@ -89,7 +91,9 @@ pub fn inspect(settings: &Settings) -> Result<LocalCopy, StartError> {
             last_write_ms: if group == METADATA { None } else { last_write_ms(log, group)? },
         });
     }
-    let members = stored_nodes(&store)?.into_iter().filter_map(|(id, node)| {
+    let nodes = stored_nodes(&store)?;
+    let removed = nodes.removed.into_iter().filter_map(MemberId::from_raw).collect();
+    let members = nodes.added.into_iter().filter_map(|(id, node)| {
         Some(Member { id: MemberId::from_raw(id)?, name: node.name.into(), address: node.address.into() })
     });
     let is_member = |member: &Member| groups.iter().any(|group| group.configuration.contains(member.id));
@@ -112,7 +116,7 @@ pub fn inspect(settings: &Settings) -> Result<LocalCopy, StartError> {
         .map(GroupId)
         .any(is_missing)
         .then(|| missing.map(|((vhost, name), _)| (vhost.to_string(), name.to_string())).collect());
-    Ok(LocalCopy { cluster, me, members, groups, missing_queues })
+    Ok(LocalCopy { cluster, me, members, removed, groups, missing_queues })
 }
 
 /// What a stopped node with corrupt data still knows: its cluster's ID, and addresses of other nodes. Either can be missing.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use broker::recovery::{self, GroupCopy, LocalCopy, Member};
-use broker::{MemberId, RunningNode, Settings, StartError};
+use broker::{RunningNode, Settings, StartError};
 use clap::Args;
 use time::OffsetDateTime;
 use tokio::net::TcpStream;
@@ -250,17 +250,18 @@ fn check(copy: &LocalCopy, running: &[RunningNode]) -> anyhow::Result<()> {
         bail!("this node has never received the cluster's data. Recover another node, or restore a backup");
     }
     let is_known = |node: &RunningNode| copy.members.iter().any(|member| member.id == node.id);
-    if let Some(newer) = running.iter().find(|node| node.has_data && !is_known(node)) {
+    // A node that this copy has removed is in no healthy majority, so its member list proves nothing.
+    let witnesses = running.iter().filter(|node| node.has_data && !copy.removed.contains(&node.id));
+    if let Some(newer) = witnesses.clone().find(|node| !is_known(node)) {
         bail!(
             "this copy is outdated: node {} has joined the cluster since, and is running. {OUTDATED_ADVICE}",
             newer.name.escape_debug()
         );
     }
-    // The majority check below is valid only if the member list of this copy is current. A replaced member can still vote in a shard,
-    // but this copy knows of its removal, and is newer than its list.
-    for node in running.iter().filter(|node| node.has_data && !is_replaced(copy, node.id)) {
+    // The majority check below is valid only if the member list of this copy is current.
+    for node in witnesses {
         if let Some(removed) =
-            copy.members.iter().find(|it| node.unlisted.contains(&it.id) && !is_replaced(copy, it.id))
+            copy.members.iter().find(|it| node.unlisted.contains(&it.id) && !copy.removed.contains(&it.id))
         {
             bail!(
                 "this copy is outdated: the running node {} does not list {} as a member. {OUTDATED_ADVICE}",
@@ -284,13 +285,6 @@ fn check(copy: &LocalCopy, running: &[RunningNode]) -> anyhow::Result<()> {
          node, and run `rabbitmq-queues recover_shard` for each shard that `problems` lists"
     );
     Ok(())
-}
-
-/// Whether the metadata group of this copy has another member of the same name in place of this one.
-fn is_replaced(copy: &LocalCopy, id: MemberId) -> bool {
-    let is_current = |id| copy.groups.first().is_some_and(|metadata| metadata.configuration.contains(id));
-    let name = copy.members.iter().find(|member| member.id == id).map(|member| &member.name);
-    !is_current(id) && copy.members.iter().any(|member| Some(&member.name) == name && is_current(member.id))
 }
 
 /// Refuses a recovery if a member could be running at an address that this node has not stored. `listed` is the number of
@@ -353,7 +347,7 @@ fn format_time(unix_ms: u64) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use cluster::Configuration;
+    use cluster::{Configuration, MemberId};
 
     use super::*;
 
@@ -369,6 +363,7 @@ mod tests {
             cluster: [0; 16],
             me: ids[0],
             members: ids.iter().map(|&id| Member { id, name: id.to_string(), address: String::new() }).collect(),
+            removed: Vec::new(),
             groups: vec![group(&ids), group(&ids[..3]), group(&[])],
             missing_queues: Some(Vec::new()),
         };
@@ -389,12 +384,13 @@ mod tests {
             cluster: [0; 16],
             me: a,
             members: members.map(|(id, name)| Member { id, name: name.into(), address: String::new() }).into(),
+            removed: vec![b, c],
             groups: vec![group([a, new_b, new_c]), group([a, b, c])],
             missing_queues: None,
         };
         let running = [RunningNode { id: c, name: "c".into(), has_data: true, unlisted: vec![b, new_c] }];
         assert!(check(&copy, &running).is_ok());
-        copy.groups[0] = group([a, b, c]);
+        copy.removed.clear();
         assert!(check(&copy, &running).expect_err("c knows of a later change").to_string().contains("outdated"));
     }
 

@@ -120,11 +120,19 @@ pub(super) fn location_of_owner(shards: &Shards, owner: &OwnerNode, queue: Queue
     }
 }
 
-/// Every node that a stopped node's snapshot or log names, including nodes that were removed later.
+/// The membership changes in a stopped node's snapshot and log.
+#[derive(Default)]
+pub(crate) struct StoredNodes {
+    /// It includes the nodes that the log removes later.
+    pub(crate) added: BTreeMap<u64, NodeRecord>,
+    pub(crate) removed: BTreeSet<u64>,
+}
+
+/// Reads the membership changes of a stopped node, including uncommitted ones.
 ///
 /// # Errors
 /// The snapshot or the log cannot be read.
-pub(crate) fn stored_nodes(store: &Store) -> Result<BTreeMap<u64, NodeRecord>, StorageError> {
+pub(crate) fn stored_nodes(store: &Store) -> Result<StoredNodes, StorageError> {
     let mut nodes = nodes_in_snapshot(store.snapshots())?;
     let Some(status) = store.log().status(METADATA) else { return Ok(nodes) };
     durable::for_each_entry(store.log(), METADATA, status.compacted.0, status.last, |entry| {
@@ -148,22 +156,27 @@ pub(crate) fn salvaged_nodes(snapshots: &Snapshots, data_dir: &Path) -> BTreeMap
             }
         });
     }
-    nodes
+    nodes.added
 }
 
-/// Adds the nodes that a log entry admits.
-fn add_nodes(payload: &[u8], nodes: &mut BTreeMap<u64, NodeRecord>) {
+/// Adds the membership changes of a log entry.
+fn add_nodes(payload: &[u8], nodes: &mut StoredNodes) {
     for (.., change) in Items::new(payload).into_iter().flatten().flatten() {
-        if let Op::Cluster(op) = change.op
-            && let ClusterOp::AddNode { member, node } = *op
-        {
-            nodes.insert(member, node);
+        let Op::Cluster(op) = change.op else { continue };
+        match *op {
+            ClusterOp::AddNode { member, node } => {
+                nodes.added.insert(member, node);
+                nodes.removed.remove(&member);
+            }
+            ClusterOp::RemoveNode { member } => _ = nodes.removed.insert(member),
+            _ => {}
         }
     }
 }
 
-fn nodes_in_snapshot(snapshots: &Snapshots) -> Result<BTreeMap<u64, NodeRecord>, StorageError> {
-    Ok(snapshots.load(NAME)?.and_then(|it| Some(decode_header(&it.contents)?.0.nodes)).unwrap_or_default())
+fn nodes_in_snapshot(snapshots: &Snapshots) -> Result<StoredNodes, StorageError> {
+    let state = snapshots.load(NAME)?.and_then(|it| Some(decode_header(&it.contents)?.0)).unwrap_or_default();
+    Ok(StoredNodes { added: state.nodes, removed: state.forgotten })
 }
 
 /// Decodes the part of a snapshot that precedes the directory, and returns the rest.
