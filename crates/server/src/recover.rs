@@ -398,8 +398,14 @@ mod tests {
     fn a_partial_node_list_does_not_account_for_members_without_an_address() {
         let ids = [1, 2, 3].map(|raw| MemberId::from_raw(raw).expect("it is not zero"));
         let group = GroupCopy { configuration: Configuration::of_voters(ids), last_index: 1, last_write_ms: None };
-        let copy =
-            LocalCopy { cluster: [0; 16], me: ids[0], members: Vec::new(), groups: vec![group], missing_queues: None };
+        let copy = LocalCopy {
+            cluster: [0; 16],
+            me: ids[0],
+            members: Vec::new(),
+            removed: Vec::new(),
+            groups: vec![group],
+            missing_queues: None,
+        };
         assert_eq!([0, 2, 3].map(|listed| check_addresses(&copy, &[], listed).is_ok()), [false, false, true]);
     }
 }

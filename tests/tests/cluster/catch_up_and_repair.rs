@@ -231,21 +231,6 @@ fn a_corrupt_node_keeps_its_log_while_the_majority_needs_a_node_that_is_catching
 }
 
 #[test]
-fn a_member_that_returns_after_a_start_on_an_empty_directory_exits() {
-    let mut cluster = compacted_cluster(150);
-    cluster.stop(2);
-    let empty = tempfile::tempdir().expect("a temporary directory");
-    let mut mistaken = Setup { data_dir: Some(empty.path().join("c")), ..cluster.setup(2).clone() };
-    mistaken.config.get_or_insert_default().push_str("catch_up.max_rate = 1KiB\n");
-    let mistaken = Node::start_as(mistaken);
-    eventually("the catch-up is throttled", || metric(&mistaken, "warrenmq_catch_up_received_bytes_total") > 0);
-    drop(mistaken);
-    let reason = crate::one_history::last_words(cluster.setup(2));
-    assert!(reason.contains("empty data directory"), "{reason}");
-    assert_has_all(cluster.node(0), "queue", 150);
-}
-
-#[test]
 fn a_corrupt_or_missing_shard_snapshot_is_repaired_at_startup() {
     let mut cluster = compacted_cluster(100);
     restart_with_corruption(&mut cluster, |dir| files(dir, ".snapshot").iter().for_each(|file| flip(file, 20)));

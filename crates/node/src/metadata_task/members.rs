@@ -22,11 +22,8 @@ impl ReplicatedMetadata {
     pub(super) fn reconcile_members(&mut self) {
         self.shards.membership().release_removed_members();
         let peers = self.peers.list();
-        let is_up = |member: u64| peers.iter().any(|peer| peer.member.raw() == member && peer.is_up);
         for peer in peers.iter().filter(|peer| peer.is_up && self.state.forgotten.contains(&peer.member.raw())) {
-            let replacement = self.state.nodes.iter().find(|(_, node)| *node.name == peer.name);
-            let is_down = replacement.is_some_and(|(&member, _)| member != self.peers.me().raw() && !is_up(member));
-            self.shards.membership().dismiss(peer.member, is_down);
+            self.shards.membership().dismiss(peer.member);
         }
         self.peers.forget_unused(self.shards.table(), |member| {
             self.state.nodes.contains_key(&member) || self.state.homes.values().any(|home| home.member == member)
@@ -41,6 +38,7 @@ impl ReplicatedMetadata {
             return self.shards.membership().dismiss_self(Dismissal::OutdatedCopy);
         }
         let homes: BTreeMap<u64, u64> = self.state.homes.values().map(|home| (home.run, home.member)).collect();
+        let is_up = |member: u64| peers.iter().any(|peer| peer.member.raw() == member && peer.is_up);
         let could_reconnect = self.has_had_time_to_reconnect();
         let liveness = Arc::clone(&self.peers);
         let is_down = |node: OwnerNode| {

@@ -275,16 +275,9 @@ impl Membership {
     }
 
     /// Notifies a node of its removal from the cluster, unless a group still needs it.
-    ///
-    /// A node normally keeps its votes until others have its data. That never happens while `is_replacement_down`, so the node would look
-    /// healthy without counting in the metadata group. It then stays only for a group that lacks a majority without it.
-    pub fn dismiss(&self, member: MemberId, is_replacement_down: bool) {
-        let (members, connected) = (self.peers.members(), self.peers.connected());
-        let remains = |voter| members.contains(&voter) && (voter == self.peers.me() || connected.contains(&voter));
-        let is_needed = self.groups.ids().map(|group| self.configuration(group)).any(|configuration| {
-            configuration.is_empty()
-                || configuration.contains(member) && !(is_replacement_down && configuration.quorum(remains))
-        });
+    pub fn dismiss(&self, member: MemberId) {
+        let is_needed =
+            self.groups.ids().map(|group| self.configuration(group)).any(|it| it.contains(member) || it.is_empty());
         // A removed member may have been recovered as another cluster.
         if !is_needed && self.is_in_same_cluster(member) != Some(false) {
             self.peers.send(member, &NodeMessage::Forgotten);
