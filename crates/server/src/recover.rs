@@ -279,8 +279,10 @@ fn check(copy: &LocalCopy, running: &[RunningNode]) -> anyhow::Result<()> {
     );
     // The running nodes serve the shards that this node lacks, or that it only follows as a standby. The recovery would remove those nodes.
     let is_voter = copy.groups.iter().any(|group| group.configuration.voters.contains(&copy.me));
+    // Replacements serve the shards that they have received.
+    let is_replacing = copy.groups.iter().any(|group| copy.removed.iter().any(|id| group.configuration.contains(*id)));
     ensure!(
-        copy.missing_queues.is_none() && is_voter || !copy.groups.first().is_some_and(has_majority),
+        copy.missing_queues.is_none() && is_voter && !is_replacing || !copy.groups.first().is_some_and(has_majority),
         "this node and the running members are a majority of the metadata voters, so only some shards need a recovery. Start this \
          node, and run `rabbitmq-queues recover_shard` for each shard that `problems` lists"
     );
@@ -294,7 +296,9 @@ fn check_addresses(copy: &LocalCopy, running: &[RunningNode], listed: usize) -> 
         let has_address = copy.members.iter().any(|member| member.id == id && !member.address.is_empty());
         id == copy.me || has_address || running.iter().any(|node| node.id == id)
     };
-    let members: BTreeSet<_> = copy.groups.iter().flat_map(|group| group.configuration.members()).collect();
+    let mut members: BTreeSet<_> = copy.groups.iter().flat_map(|group| group.configuration.members()).collect();
+    // A replaced node has two IDs and one address.
+    members.retain(|id| !copy.removed.contains(id));
     ensure!(
         listed >= members.len() || members.into_iter().all(is_accounted_for),
         "cannot check whether the cluster still has a majority, because this node has not stored the addresses of all members. Pass \
@@ -389,7 +393,10 @@ mod tests {
             missing_queues: None,
         };
         let running = [RunningNode { id: c, name: "c".into(), has_data: true, unlisted: vec![b, new_c] }];
-        assert!(check(&copy, &running).is_ok());
+        assert!(check(&copy, &running).is_ok() && check_addresses(&copy, &[], 3).is_ok());
+        let serving =
+            [new_b, new_c].map(|id| RunningNode { id, name: id.to_string(), has_data: true, unlisted: vec![b, c] });
+        assert!(check(&copy, &serving).expect_err("the replacements serve").to_string().contains("recover_shard"));
         copy.removed.clear();
         assert!(check(&copy, &running).expect_err("c knows of a later change").to_string().contains("outdated"));
     }
