@@ -1,7 +1,7 @@
 //! What the replies to a scenario imply about the final state, and the verification of it.
 
 use super::round::{attempt, connect};
-use super::{RETRY_INTERVAL, queues, streams};
+use super::{RETRY_INTERVAL, streams};
 use crate::Wire;
 use crate::model::history::{Rule, Violation};
 use crate::model::member::Endpoint;
@@ -131,10 +131,6 @@ impl Claims {
                 break;
             }
             std::thread::sleep(RETRY_INTERVAL);
-            if deadline.is_some_and(|deadline| Instant::now() + timeout / 2 > deadline) {
-                // A node that does not respond is asked again in the next round.
-                let _ = attempt(|| queues::release_stranded_dead_letters(&endpoints[0]));
-            }
         }
         let violation = |claim| Some(Violation { rule: contents.contradiction(claim)?, text: format!("{claim:?}") });
         violations.extend(claims.iter().filter_map(violation));

@@ -105,17 +105,6 @@ pub(super) fn dead_letter_policy(round: &mut Round<'_>) {
     clear_policy(round);
 }
 
-/// Restores the dead letter route of each queue for which `problems` requests that. A restart can make a node forget a removed route.
-pub(super) fn release_stranded_dead_letters(endpoint: &crate::model::member::Endpoint) {
-    let problems = endpoint.http.get("/api/problems");
-    let stranded = problems.as_array().expect("a list").iter().filter(|it| it["kind"] == "stranded_dead_letters");
-    for queue in stranded.filter_map(|problem| problem["object"]["name"].as_str()) {
-        let definition = json!({ "dead-letter-exchange": "", "dead-letter-routing-key": format!("{queue}-dead") });
-        let policy = json!({ "pattern": format!("^{queue}$"), "definition": definition });
-        endpoint.http.done("PUT", &format!("/api/policies/%2F/{queue}"), &policy.to_string());
-    }
-}
-
 /// A message does not expire long before its TTL.
 pub(super) fn long_ttl(round: &mut Round<'_>) {
     let (_, mut publisher, queue) = round.begin(table([("x-message-ttl", AMQPValue::LongLongInt(LONG_TTL as i64))]));
