@@ -1,4 +1,4 @@
-//! Injects bad blocks into the files of running or stopped nodes, and crashes a node during compaction.
+//! Injects bad blocks into the files of running or stopped nodes, delays syncs, and crashes a node during compaction.
 
 use std::path::Path;
 
@@ -40,6 +40,11 @@ impl DiskFaults {
     /// Makes all blocks and inodes readable again.
     pub fn clear_bad_blocks(&mut self) {
         self.0.clear_bad_blocks();
+    }
+
+    /// Adds a delay to every sync.
+    pub fn delay_syncs(&self, delay_ms: i64) {
+        self.0.set(Knob::SyncDelayMs, delay_ms);
     }
 
     /// Kills the next node that deletes a segment, just after the deletion.

@@ -5,6 +5,7 @@ use std::os::unix::fs::symlink;
 
 use amq_protocol::types::AMQPValue;
 use warrenmq_tests::cluster::Cluster;
+use warrenmq_tests::disk_faults::DiskFaults;
 use warrenmq_tests::http::{Http, WITH_API};
 use warrenmq_tests::methods::{consume, queue_declare, queue_purge, table, text};
 use warrenmq_tests::node::binary;
@@ -133,6 +134,26 @@ fn the_consumers_of_a_drained_node_get_their_messages_on_another_node() {
         eventually("the queue is deleted", || !cluster.node(1).ctl_ok(&["list_queues", "name"]).contains("empty"));
         assert_messages_return(cluster.node(1));
     });
+}
+
+#[test]
+fn a_drained_node_transfers_leadership_to_nodes_whose_disks_were_slow() {
+    let Some(faults) = DiskFaults::new() else { return };
+    let cluster = Cluster::start_as("", |number, setup| {
+        if number > 0 {
+            faults.attach(setup);
+        }
+    });
+    cluster.is_whole();
+    faults.delay_syncs(1000);
+    Wire::open(cluster.node(0)).call(queue_declare("q").with(|m| m.durable = true));
+    for number in [1, 2] {
+        eventually("the disk counts as slow", || cluster.node(number).log().contains("disk is slow"));
+    }
+    faults.delay_syncs(0);
+    cluster.is_whole();
+    cluster.node(0).ctl_ok(&["drain"]);
+    assert!(leads_nothing(cluster.node(0), "a"), "{}", cluster.status(0));
 }
 
 #[test]

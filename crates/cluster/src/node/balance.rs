@@ -63,7 +63,7 @@ impl Node {
 
     /// This node leads nothing that another could, nor is about to: while a group elects its leader, that may be this one.
     pub fn is_drained(&self) -> bool {
-        let can_vote = |member| member == self.me || self.peers.is_good(member);
+        let can_vote = |member| member == self.me || self.peers.is_good(member) || self.is_only_slow(member);
         !self.groups.values().map(Mutex::lock).any(|group| match group.leader() {
             Some(_) => group.is_leader() && self.transferee(&group).is_some(),
             None => group.configuration().quorum(can_vote),
@@ -93,7 +93,18 @@ impl Node {
         self.peers.is_good(peer) && !self.clock_outliers.contains(&peer)
     }
 
+    /// Records that a peer's log is full, or that its disk is frozen. Call it periodically while that lasts.
+    pub fn note_blocked_peer(&mut self, now: Duration) {
+        self.blocked_peer_at = Some(now);
+    }
+
+    /// Whether a peer could lead, except that its disk is slow. A blocked peer reports a stall too, and could not store its vote.
+    fn is_only_slow(&self, peer: MemberId) -> bool {
+        self.blocked_peer_at.is_none() && !self.peers.is_draining(peer) && self.peers.stalled().any(|it| it == peer)
+    }
+
     pub(super) fn watch_disk(&mut self, now: Duration) {
+        self.blocked_peer_at.take_if(|at| now.saturating_sub(*at) > self.config.recovered_after);
         let limit = self.config.stall_after;
         let stalls =
             self.groups.values().map(Mutex::lock).any(|group| group.is_blocked() || group.write_late_by(now) > limit);
@@ -165,7 +176,9 @@ impl Node {
         let any = || group.transferee(|member| must_leave && self.peers.is_good(member));
         // A peer with a lower reach may be starting or catching up.
         let best = group.transferee(|member| self.may_lead(member) && self.has_equal_reach(member));
-        best.or_else(|| group.transferee(|member| self.may_lead(member))).or_else(any)
+        // A leader with a slow disk is better than one that stops.
+        let slow = || group.transferee(|member| self.draining && self.is_only_slow(member));
+        best.or_else(|| group.transferee(|member| self.may_lead(member))).or_else(any).or_else(slow)
     }
 
     /// Whether a peer's reach is at least that of this node. A release that reports no reach is assumed to reach all members.

@@ -131,6 +131,8 @@ pub struct Node {
     avoids_leadership: bool,
     /// When the disk was last found stalled. `None` after it has recovered.
     stalled_at: Option<Duration>,
+    /// The last call of [`Node::note_blocked_peer`]. `None` after the peer has recovered.
+    blocked_peer_at: Option<Duration>,
     /// See [`Node::set_clock_outliers`].
     clock_outliers: BTreeSet<MemberId>,
     /// See [`Node::set_standbys`].
@@ -181,6 +183,7 @@ impl Node {
             is_starting: false,
             avoids_leadership: false,
             stalled_at: None,
+            blocked_peer_at: None,
             clock_outliers: BTreeSet::new(),
             standbys: BTreeSet::new(),
             lost: BTreeSet::new(),

@@ -53,6 +53,11 @@ impl Groups {
         self.with_node(|node, now| shards.iter().for_each(|id| node.step_down_if_stalled(*id, &full, &connected, now)));
     }
 
+    /// See [`cluster::Node::note_blocked_peer`].
+    pub fn note_blocked_peer(&self) {
+        self.with_node(|node, now| node.note_blocked_peer(now));
+    }
+
     /// Calls one group and runs its turn, concurrently with other groups.
     pub(super) fn with_group<R>(
         &self,
