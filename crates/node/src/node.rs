@@ -192,7 +192,8 @@ impl Node {
             ),
             Dismissal::Removed(other) => format!(
                 "Node {this} thinks it's clustered with node {other}, but {other} disagrees: this node was removed from \
-                 the cluster. Start it with an empty data directory to rejoin as a new node, and keep the old one until all nodes have all data"
+                 the cluster. Start it with an empty data directory to rejoin as a new node, and keep the old one until all nodes have \
+                 all data and `rabbitmqctl problems` reports no loss"
             ),
         };
         if let Err(error) = self.shards.store().record_dismissal(&reason) {

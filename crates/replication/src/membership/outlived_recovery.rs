@@ -34,7 +34,8 @@ impl OutlivedRecovery {
         }
         let contents = [Bytes::copy_from_slice(&recovered)];
         // The scrub repairs a corrupt generation from the other one.
-        if let Err(error) = (0..2).try_for_each(|_| self.snapshots.store(NAME, &contents).map(drop)) {
+        let store = || (0..2).try_for_each(|_| self.snapshots.store(NAME, &contents).map(drop));
+        if let Err(error) = runtime::background::in_place(store) {
             tracing::warn!(%error, "cannot record the split from a recovered node; that node can dismiss this one after a restart");
         }
     }

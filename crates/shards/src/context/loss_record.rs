@@ -45,6 +45,10 @@ impl LossRecord {
 
     /// Replaces the record, and syncs it.
     pub(super) fn record(&self, description: String) {
+        runtime::background::in_place(|| self.store(description));
+    }
+
+    fn store(&self, description: String) {
         let (at_ms, mut last) = (clock::system_ms(), self.last.lock());
         let contents = [Bytes::from([&at_ms.to_le_bytes(), description.as_bytes()].concat())];
         // The scrub repairs a corrupt generation from the other one.
