@@ -59,6 +59,7 @@ pub(crate) fn of_change(actor: &Actor, node: &Node, Change { vhost, op }: &Chang
         }
         AdminOp::SetParameter { component, name, value } => of_parameter(actor, vhost, component, name, Some(value))?,
         AdminOp::ClearParameter { component, name } => of_parameter(actor, vhost, component, name, None)?,
+        AdminOp::FormerRoute { .. } => return None,
         AdminOp::SetQueuePaused { name, is_paused } => {
             record(if *is_paused { "queue.pause" } else { "queue.resume" }, name)
         }

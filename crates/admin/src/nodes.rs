@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use cluster::{Configuration, MemberId};
 use durable::{METADATA, shard_group};
-use metadata::{Change, ClusterOp};
+use metadata::{Applied, Change, ClusterOp};
 use replication::ClusterNode;
 use serde_json::Value;
 use shards::Place;
@@ -150,10 +150,14 @@ impl Admin {
             return Err(AdminError::Unavailable(format!("node {name} was not removed, because {reason}")));
         }
         let record = self.audit("node.remove", "", name);
-        self.forget(member).await?;
+        let applied = self.forget(member).await?;
+        let membership = self.node.membership();
+        // The previous member of that name can have returned meanwhile, and have taken this one's place.
+        if applied == Applied::Unchanged && membership.nodes().iter().any(|node| node.name == name) {
+            return Err(AdminError::Unavailable(format!("node {name} was not removed, because it is running again")));
+        }
         record.succeeded();
         // A group that still counts the node as a voter loses its majority if the operator stops the next node.
-        let membership = self.node.membership();
         let deadline = Instant::now() + REMOVAL_TIMEOUT;
         let has_vote = |it: Configuration| it.outgoing.contains(&member) || it.voters.contains(&member);
         // The node can start again while it is a replica of the metadata.
@@ -172,10 +176,9 @@ impl Admin {
     }
 
     /// Takes a node out of the cluster.
-    pub async fn forget(&mut self, member: MemberId) -> Result<(), AdminError> {
+    pub async fn forget(&mut self, member: MemberId) -> Result<Applied, AdminError> {
         let op = ClusterOp::RemoveNode { member: member.raw() }.into();
-        self.link.change(Change { vhost: "".into(), op }).await?;
-        Ok(())
+        Ok(self.link.change(Change { vhost: "".into(), op }).await?)
     }
 
     /// Puts the node into maintenance: other nodes take over what it leads, and its clients are sent away. The listener has stopped

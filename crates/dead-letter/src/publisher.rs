@@ -204,16 +204,18 @@ impl DeadLetterPublisher {
             let queue = due.letter.queue;
             let vhost = vhosts.entry(queue).or_insert_with(|| self.shards.directory().vhost_of(queue)).clone();
             let current = vhost.as_ref().and_then(|vhost| vhost.read().find_queue_by_id(queue).cloned());
-            let is_removed =
-                current.as_ref().is_none_or(|it| it.delays.is_none() && it.settings.dead_letter_exchange.is_none());
-            let (last_vhost, last) = is_removed.then(|| self.shards.last_dead_lettering(queue)).flatten().unzip();
+            let lacks_route =
+                current.as_ref().is_none_or(|it| it.delays.is_none() && it.last_dead_letter_route().is_none());
+            let (last_vhost, last) = lacks_route.then(|| self.shards.last_dead_lettering(queue)).flatten().unzip();
             // A metadata snapshot replaces the virtual host, so the current one comes first.
             let (Some(vhost), Some(record)) = (vhost.or_else(|| last_vhost?.upgrade()), last.or(current)) else {
                 continue;
             };
-            // After a restart the earlier exchange is unknown, and the letter waits for a new one.
-            let is_at_least_once = record.settings.dead_letter_strategy == Some(DeadLetterStrategy::AtLeastOnce)
-                || (is_removed && record.settings.dead_letter_exchange.is_none());
+            // The snapshots of earlier releases lack a removed exchange. The letter then waits for a new one.
+            let is_at_least_once = match record.last_dead_letter_route() {
+                Some(route) => route.is_at_least_once,
+                None => lacks_route || record.settings.dead_letter_strategy == Some(DeadLetterStrategy::AtLeastOnce),
+            };
             let is_large = due.letter.message.len() > LARGE_BYTES;
             let name = (sent.len() as u64 + 1) | if is_large { REASON_UNKNOWN } else { 0 };
             let may_retry = is_at_least_once || is_large || is_exhausted || has_outage;
@@ -264,8 +266,8 @@ impl DeadLetterPublisher {
     /// Stages a letter for those of its targets that are not skipped.
     fn publish(&mut self, attempt: Attempt<'_>) -> Reached {
         let Attempt { vhost, record, letter, is_skipped, name } = attempt;
-        let Some(exchange) = record.settings.dead_letter_exchange.as_deref() else { return Reached::NoQueue };
-        let key = record.settings.dead_letter_routing_key.as_deref();
+        let Some(route) = record.last_dead_letter_route() else { return Reached::NoQueue };
+        let (exchange, key) = (route.exchange, route.routing_key);
         let dead = death::dead(&letter.message, &record.name, letter.reason, key, clock::now_ms() / 1000);
         let keys: Vec<&str> = dead.keys.iter().map(String::as_str).collect();
         let mut envelope = Vec::with_capacity(exchange.len() + keys[0].len() + 2);

@@ -51,6 +51,10 @@ impl FeatureLevel {
     pub const LINK_REPORTS: Self = Self(15);
     /// The mark of an MQTT session that lacks subscriptions after a merge.
     pub const INCOMPLETE_SESSIONS: Self = Self(16);
+    /// The former dead letter routes of queues in a metadata snapshot.
+    pub const FORMER_ROUTES: Self = Self(17);
+    /// The metadata change that readmits a replaced member.
+    pub const READMISSION: Self = Self(17);
     /// The level of this build.
-    pub const CURRENT: Self = Self::INCOMPLETE_SESSIONS;
+    pub const CURRENT: Self = Self::FORMER_ROUTES;
 }

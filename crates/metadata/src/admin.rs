@@ -123,6 +123,10 @@ pub fn apply(directory: &Directory, vhost: &str, op: &AdminOp) -> Result<(Applie
                 find_vhost(directory, vhost)?.replay(|it| it.update_queue(name, arguments, previous))?;
             !side_effects.policy.queues.is_empty()
         }
+        AdminOp::FormerRoute { name, route } => {
+            find_vhost(directory, vhost)?.replay(|it| it.restore_former_route(name, route));
+            true
+        }
     };
     Ok((if changed { Applied::Changed } else { Applied::Unchanged }, side_effects))
 }

@@ -17,12 +17,14 @@
 //! | 25 | clear parameter | component, name |
 //! | 26 | pause or resume queue | name, flags (1 paused) |
 //! | 27 | update queue | name, arguments, previous arguments |
+//! | 29 | former dead letter route | queue, flags (1 at least once, 2 has a routing key), exchange, routing key if it has one |
 //!
 //! Texts have four bytes of length in front; tags are four bytes of number, then texts.
 
 use amqp::FieldTable;
 use amqp::table::encode_table;
 use bytes::BytesMut;
+use topology::DeadLetterRoute;
 use topology::auth::{HashAlgorithm, Password, PasswordHash, Tag};
 
 use crate::op::{Input, OpError, flag};
@@ -31,6 +33,8 @@ const PROTECTED: u8 = 1;
 const HAS_QUEUE_TYPE: u8 = 2;
 const OF_ONE_EXCHANGE: u8 = 1;
 const PAUSED: u8 = 1;
+const AT_LEAST_ONCE: u8 = 1;
+const HAS_ROUTING_KEY: u8 = 2;
 
 /// Lowest kind of these changes.
 pub(crate) const FIRST_KIND: u8 = 16;
@@ -138,6 +142,14 @@ pub enum AdminOp {
         /// All arguments before the update.
         previous: FieldTable,
     },
+    /// The route that a queue had before its dead letter exchange was removed. Only snapshots have it. It requires
+    /// `FeatureLevel::FORMER_ROUTES`.
+    FormerRoute {
+        /// The name of the queue.
+        name: Box<str>,
+        /// The route.
+        route: DeadLetterRoute,
+    },
 }
 
 impl AdminOp {
@@ -169,6 +181,7 @@ impl AdminOp {
                 Self::ClearParameter { .. } => 9,
                 Self::SetQueuePaused { .. } => 10,
                 Self::UpdateQueue { .. } => 11,
+                Self::FormerRoute { .. } => 13,
             }
     }
 
@@ -208,6 +221,12 @@ impl AdminOp {
                 put_text(name, out);
                 encode_table(arguments, out);
                 encode_table(previous, out);
+            }
+            Self::FormerRoute { name, route: DeadLetterRoute { exchange, routing_key, is_at_least_once } } => {
+                put_text(name, out);
+                let has_key = flag(routing_key.is_some(), HAS_ROUTING_KEY);
+                out.extend_from_slice(&[flag(*is_at_least_once, AT_LEAST_ONCE) | has_key]);
+                std::iter::once(exchange).chain(routing_key).for_each(|text| put_text(text, out));
             }
         }
     }
@@ -263,6 +282,13 @@ impl AdminOp {
             9 => Self::ClearParameter { component: input.text()?, name: input.text()? },
             10 => Self::SetQueuePaused { name: input.text()?, is_paused: input.flags(PAUSED)? != 0 },
             11 => Self::UpdateQueue { name: input.text()?, arguments: input.table()?, previous: input.table()? },
+            13 => {
+                let (name, flags) = (input.text()?, input.flags(AT_LEAST_ONCE | HAS_ROUTING_KEY)?);
+                let exchange = input.text()?;
+                let routing_key = (flags & HAS_ROUTING_KEY != 0).then(|| input.text()).transpose()?;
+                let is_at_least_once = flags & AT_LEAST_ONCE != 0;
+                Self::FormerRoute { name, route: DeadLetterRoute { exchange, routing_key, is_at_least_once } }
+            }
             _ => return Err(OpError::Unknown { what: "change type", value: kind }),
         })
     }
@@ -371,6 +397,11 @@ pub(crate) mod tests {
                 value
             }),
             (text(), text()).prop_map(|(component, name)| AdminOp::ClearParameter { component, name }),
+            (text(), text(), proptest::option::of(text()), any::<bool>()).prop_map(
+                |(name, exchange, routing_key, is_at_least_once)| {
+                    AdminOp::FormerRoute { name, route: DeadLetterRoute { exchange, routing_key, is_at_least_once } }
+                }
+            ),
         ]
     }
 }

@@ -12,6 +12,7 @@
 //! | 12 | nothing | |
 //! | 14 | add node | member (8), name, address |
 //! | 15 | remove node | member (8) |
+//! | 30 | readmit node | member (8), its replacement (8) |
 
 use amqp::FieldTable;
 use bytes::BytesMut;
@@ -26,6 +27,7 @@ const HOME_GONE: u8 = 11;
 const NOTHING: u8 = 12;
 const ADD_NODE: u8 = 14;
 pub(crate) const REMOVE_NODE: u8 = 15;
+pub(crate) const READMIT_NODE: u8 = 30;
 
 /// Where something lives that lives in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -87,6 +89,14 @@ pub enum ClusterOp {
         /// The node.
         member: u64,
     },
+    /// A removed member takes over the name and address of its replacement, which is removed. It has no effect unless `member` is
+    /// removed and `replacement` is a member. It requires `FeatureLevel::READMISSION`.
+    ReadmitNode {
+        /// The member that has returned with its data.
+        member: u64,
+        /// The member that the same node became on an empty data directory.
+        replacement: u64,
+    },
     /// A change of MQTT sessions, wills or retained messages.
     Mqtt(MqttOp),
     /// Nothing: who asked for it knows that all that was asked for before has taken effect.
@@ -132,6 +142,7 @@ impl ClusterOp {
             Self::Nothing | Self::Rejected { .. } => NOTHING,
             Self::AddNode { .. } => ADD_NODE,
             Self::RemoveNode { .. } => REMOVE_NODE,
+            Self::ReadmitNode { .. } => READMIT_NODE,
             Self::Mqtt(op) => op.kind(),
         }
     }
@@ -157,6 +168,10 @@ impl ClusterOp {
                 node.encode(out);
             }
             Self::RemoveNode { member } => out.extend_from_slice(&member.to_le_bytes()),
+            Self::ReadmitNode { member, replacement } => {
+                out.extend_from_slice(&member.to_le_bytes());
+                out.extend_from_slice(&replacement.to_le_bytes());
+            }
         }
     }
 
@@ -176,6 +191,7 @@ impl ClusterOp {
             NOTHING => Self::Nothing,
             ADD_NODE => Self::AddNode { member: input.u64()?, node: NodeRecord::decode(input)? },
             REMOVE_NODE => Self::RemoveNode { member: input.u64()? },
+            READMIT_NODE => Self::ReadmitNode { member: input.u64()?, replacement: input.u64()? },
             value => return Err(OpError::Unknown { what: "change type", value }),
         })
     }

@@ -84,6 +84,7 @@ impl Before {
                     tell("user.tags.set", json!({"name": name, "tags": tags}));
                 }
             }
+            AdminOp::FormerRoute { .. } => {}
             AdminOp::SetQueuePaused { name, is_paused } => {
                 tell(
                     if *is_paused { "queue.paused" } else { "queue.resumed" },

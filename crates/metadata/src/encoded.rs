@@ -58,6 +58,7 @@ fn check_limits(change: &Change) -> Result<(), LimitError> {
             ClusterOp::AddNode { node, .. } => &[&node.name, &node.address],
             ClusterOp::OwnerGone { .. }
             | ClusterOp::RemoveNode { .. }
+            | ClusterOp::ReadmitNode { .. }
             | ClusterOp::Mqtt(_)
             | ClusterOp::Nothing
             | ClusterOp::Rejected { .. } => &[],

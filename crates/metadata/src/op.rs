@@ -28,7 +28,7 @@
 //! | 13 | declare the queues of a delayed exchange | id of the first (8), shard (4), name of the exchange |
 //! | 28 | recreate queue | id of the previous queue (8), then as kind 7 |
 //!
-//! Kinds 9 to 12, 14 and 15 are in [`crate::transient`], and only clusters write them; 16 to 27 are in [`crate::admin_op`]; version 1 had none of
+//! Kinds 9 to 12, 14, 15 and 30 are in [`crate::cluster_op`], and only clusters write them; 16 to 27 and 29 are in [`crate::admin_op`]; version 1 had none of
 //! them. Kinds 32 to 45 are in [`crate::mqtt`].
 //!
 //! Names and keys have one byte of length in front. Arguments are a field table as on the wire: four bytes of length, big-endian,
@@ -484,7 +484,9 @@ fn decode_change(input: &mut Input<'_>) -> Result<Change, OpError> {
         DECLARE_DELAYS => {
             Op::DeclareDelays { id: QueueId(input.u64()?), shard: ShardId(input.u32()?), exchange: input.name()? }
         }
-        cluster_op::DECLARE_EXCHANGE..=cluster_op::REMOVE_NODE => ClusterOp::decode(kind, input)?.into(),
+        cluster_op::DECLARE_EXCHANGE..=cluster_op::REMOVE_NODE | cluster_op::READMIT_NODE => {
+            ClusterOp::decode(kind, input)?.into()
+        }
         mqtt::FIRST_KIND..=mqtt::LAST_KIND => MqttOp::decode(kind, input)?.into(),
         admin_op::FIRST_KIND.. => AdminOp::decode(kind, input)?.into(),
         value => return Err(OpError::Unknown { what: "change type", value }),

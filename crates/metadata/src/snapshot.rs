@@ -142,6 +142,17 @@ impl Builder {
         }
     }
 
+    /// Adds the former dead letter routes. Comes after all queues, and requires `FeatureLevel::FORMER_ROUTES`.
+    pub fn add_former_routes(&mut self, directory: &Directory) {
+        for vhost in directory.vhosts() {
+            for queue in vhost.read().queues() {
+                let Some(route) = queue.former_route.as_deref().cloned() else { continue };
+                let op = AdminOp::FormerRoute { name: queue.name.as_ref().into(), route };
+                Change { vhost: vhost.name().into(), op: op.into() }.encode(&mut self.out);
+            }
+        }
+    }
+
     /// Adds MQTT sessions, wills and retained messages. Comes after the directory.
     pub fn add_mqtt(&mut self, directory: &Directory) {
         for vhost in directory.vhosts() {

@@ -548,6 +548,9 @@ impl ReplicatedMetadata {
                     self.tell_nodes();
                     return Ok(if found { Applied::Changed } else { Applied::Unchanged });
                 }
+                ClusterOp::ReadmitNode { member, replacement } => {
+                    return Ok(self.apply_readmission(member, replacement, cause));
+                }
                 _ => {}
             },
             _ => {}

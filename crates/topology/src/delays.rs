@@ -118,6 +118,7 @@ impl Topology {
                 auto_delete: false,
                 arguments: Arc::default(),
                 previous_arguments: None,
+                former_route: None,
                 is_paused: false,
                 has_mqtt_session: false,
                 kind: QueueKind::Classic,

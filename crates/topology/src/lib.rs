@@ -19,6 +19,7 @@ mod binding_methods;
 mod bindings;
 mod choice;
 mod consistent_hash;
+mod dead_letter_route;
 mod delays;
 mod dispatch;
 mod duplicates;
@@ -75,6 +76,7 @@ pub use self::arguments::{IGNORE_TTL, make_type_implicit, remove_unset_queue_typ
 pub use self::binding_methods::check_binding;
 pub use self::bindings::{BindingPlace, BindingView, DestinationKind, MQTT_ALIAS_ARGUMENT};
 pub use self::consistent_hash::HashProperty;
+pub use self::dead_letter_route::DeadLetterRoute;
 pub use self::delays::{DELAY_HEADER, Delay, RANGE_SHIFT, Ranges, range_of};
 pub use self::dispatch::{DISPATCH_ARGUMENTS, MQTT_QUEUE_PREFIX, is_dispatch_key};
 pub use self::duplicates::{Claim, key_of_message};

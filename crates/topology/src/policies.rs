@@ -187,7 +187,7 @@ impl Topology {
                 // The queues of one policy mostly have equal settings.
                 let previous = change.queues.last().map(|it| &it.settings).filter(|other| ***other == settings);
                 let settings = previous.cloned().unwrap_or_else(|| Arc::new(settings));
-                let record = Arc::new(QueueRecord { policies, settings, ..QueueRecord::clone(&record) });
+                let record = Arc::new(QueueRecord { policies, ..record.with_settings(settings) });
                 self.queues.replace(&record);
                 change.queues.push(record);
             }

@@ -131,6 +131,8 @@ pub struct QueueRecord {
     pub policies: Applied,
     /// What is in force: its arguments and policies together.
     pub settings: Arc<QueueSettings>,
+    /// Its last dead letter route, while `settings` has no exchange.
+    pub former_route: Option<Arc<crate::DeadLetterRoute>>,
     /// It is the server's own: messages of the delayed exchange of its name wait there, for so long as this range is for.
     pub delays: Option<u8>,
 }
@@ -421,6 +423,7 @@ impl Topology {
             location,
             policies,
             settings: self.queues.share_settings(settings),
+            former_route: None,
             delays: None,
         });
         self.queues.insert(&record);

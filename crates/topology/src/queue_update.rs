@@ -98,8 +98,7 @@ impl Topology {
             kind,
             has_implicit_type,
             policies,
-            settings: Arc::new(settings),
-            ..QueueRecord::clone(current)
+            ..current.with_settings(Arc::new(settings))
         };
         let record = Arc::new(record);
         self.replace_queue(&record);

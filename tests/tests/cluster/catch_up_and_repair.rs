@@ -231,6 +231,26 @@ fn a_corrupt_node_keeps_its_log_while_the_majority_needs_a_node_that_is_catching
 }
 
 #[test]
+fn a_member_that_returns_after_a_start_on_an_empty_directory_votes_again() {
+    let mut cluster = compacted_cluster(150);
+    // The second mistake would cost the majority if the first had left its node without a vote.
+    for number in [2, 1] {
+        cluster.stop(number);
+        let empty = tempfile::tempdir().expect("a temporary directory");
+        let mut mistaken = Setup { data_dir: Some(empty.path().join("data")), ..cluster.setup(number).clone() };
+        mistaken.config.get_or_insert_default().push_str("catch_up.max_rate = 1KiB\n");
+        let mistaken = Node::start_as(mistaken);
+        eventually("the catch-up is throttled", || metric(&mistaken, "warrenmq_catch_up_received_bytes_total") > 0);
+        drop(mistaken);
+        cluster.start_one(number);
+        cluster.is_whole();
+    }
+    cluster.kill(0);
+    Wire::open(cluster.node(2)).call(queue_declare("new").with(|m| m.durable = true));
+    NAMES.into_iter().for_each(|name| assert_has_all(cluster.node(2), name, 150));
+}
+
+#[test]
 fn a_corrupt_or_missing_shard_snapshot_is_repaired_at_startup() {
     let mut cluster = compacted_cluster(100);
     restart_with_corruption(&mut cluster, |dir| files(dir, ".snapshot").iter().for_each(|file| flip(file, 20)));

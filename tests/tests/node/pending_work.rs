@@ -8,7 +8,7 @@ use warrenmq_tests::methods::{
     consume, exchange_declare, publish, queue_bind, queue_declare, queue_delete, table, text,
 };
 use warrenmq_tests::wire::Next;
-use warrenmq_tests::{Node, Wire, With, eventually};
+use warrenmq_tests::{Node, Setup, Wire, With, eventually};
 
 fn durable(queue: &str) -> amq_protocol::protocol::queue::Declare {
     queue_declare(queue).with(|m| m.durable = true)
@@ -95,7 +95,7 @@ fn dead_letters_that_wait_for_a_full_target_are_kept_when_their_policy_is_cleare
 }
 
 #[test]
-fn dead_letters_whose_policy_is_cleared_wait_for_a_new_one_after_a_restart() {
+fn dead_letters_whose_policy_is_cleared_follow_a_new_one_after_a_restart() {
     const MESSAGES: u32 = 5;
     let mut node = Node::start();
     let mut c = Wire::open(&node);
@@ -119,10 +119,43 @@ fn dead_letters_whose_policy_is_cleared_wait_for_a_new_one_after_a_restart() {
     let mut c = Wire::open(&node);
     c.has_ready("work", 1);
     eventually("the messages are reported", || {
-        node.ctl_ok(&["problems"]).contains("Queue 'work' cannot send 5 dead-lettered messages")
+        node.ctl_ok(&["problems"]).contains("Queue 'work' holds 5 dead-lettered messages")
     });
     c.call(durable("dead"));
     node.ctl_ok(&["set_policy", "new", "^work$", r#"{"dead-letter-exchange":"","dead-letter-routing-key":"dead"}"#]);
+    c.has_ready("dead", MESSAGES);
+}
+
+#[test]
+fn dead_letters_keep_their_removed_route_across_a_metadata_snapshot() {
+    const MESSAGES: u32 = 5;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let config = Some("message_log.file_size = 1MiB\nmessage_log.budget = 2MiB\n".to_owned());
+    let mut node = Node::start_as(Setup { config, ..Setup::on(directory.path()) });
+    let mut c = Wire::open(&node);
+    c.call(durable("work").with(|m| m.arguments = table([("x-queue-type", text("quorum"))])));
+    c.call(durable("bulk").with(|m| m.arguments = table([("x-max-length", AMQPValue::LongInt(1))])));
+    (0..MESSAGES).for_each(|number| _ = c.publish("", "work", number.to_string()));
+    c.has_ready("work", MESSAGES);
+    let policy = r#"{"message-ttl":1,"dead-letter-exchange":"","dead-letter-routing-key":"dead",
+        "dead-letter-strategy":"at-least-once","overflow":"reject-publish"}"#;
+    node.ctl_ok(&["set_policy", "short", "^work$", policy]);
+    c.has_ready("work", 0);
+    node.ctl_ok(&["clear_policy", "short"]);
+    c.call(confirm::Select::default());
+    eventually("the metadata has a snapshot", || {
+        c.publish("", "bulk", "x".repeat(500_000));
+        let _: basic::Ack = c.expect();
+        let mut snapshots = std::fs::read_dir(directory.path().join("snapshots")).expect("the directory exists");
+        snapshots.any(|file| {
+            let name = file.expect("the directory is readable").file_name().to_string_lossy().into_owned();
+            name.starts_with("metadata.") && name.ends_with(".snapshot")
+        })
+    });
+
+    node.restart();
+    let mut c = Wire::open(&node);
+    c.call(durable("dead"));
     c.has_ready("dead", MESSAGES);
 }
 

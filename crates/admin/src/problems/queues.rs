@@ -200,14 +200,14 @@ impl About<'_> {
         Some(self.problem("queue_full", severity, title, limit, next_step))
     }
 
-    /// A leader that has loaded its metadata from a later snapshot does not know the removed exchange.
+    /// The messages follow the removed exchange, unless it was lost with a snapshot of an earlier release.
     fn stranded_dead_letters(&self) -> Option<Problem> {
         let (name, count) = (&self.record.name, self.figures.dead_letters);
         (count > 0 && self.record.settings.dead_letter_exchange.is_none()).then(|| {
             self.problem(
                 "stranded_dead_letters",
                 Severity::Warning,
-                format!("Queue '{name}' cannot send {count} dead-lettered messages"),
+                format!("Queue '{name}' holds {count} dead-lettered messages, but has no dead-letter exchange"),
                 "Its dead-letter exchange was removed before they had reached their targets".to_owned(),
                 "If this persists, set a dead-letter exchange in the queue's policy again".to_owned(),
             )

@@ -93,6 +93,7 @@ pub(super) fn op() -> impl Strategy<Value = Op> {
             ClusterOp::DeclareExchange { name, kind: ExchangeKind::Topic, auto_delete, internal, arguments }.into()
         }),
         any::<u64>().prop_map(|member| ClusterOp::RemoveNode { member }.into()),
+        any::<(u64, u64)>().prop_map(|(member, replacement)| ClusterOp::ReadmitNode { member, replacement }.into()),
         Just(ClusterOp::Nothing.into()),
         admin_op::tests::admin_op().prop_map(Op::from),
     ]

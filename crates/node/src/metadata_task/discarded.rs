@@ -197,6 +197,7 @@ impl Additions {
                 self.set_parameter(vhost, component, name, serde_json::from_str(value).ok());
             }
             AdminOp::ClearParameter { component, name } => self.set_parameter(vhost, component, name, None),
+            AdminOp::FormerRoute { .. } => {}
             AdminOp::SetQueuePaused { name, is_paused } => {
                 self.set_queue_field(vhost, name, PAUSED, (*is_paused).into())
             }

@@ -7,10 +7,12 @@ use std::time::Duration;
 use cluster::placement::MIN_VOTERS;
 use cluster::{GroupView, MAX_MEMBERS, MemberId};
 use durable::METADATA;
-use metadata::{Change, ClusterOp, NodeRecord, Op, OwnerNode};
+use metadata::events::Cause;
+use metadata::{Applied, Change, ClusterOp, NodeRecord, Op, OwnerNode};
 use replication::{Dismissal, FeatureLevel, PeerState};
 
 use super::ReplicatedMetadata;
+use super::state::Replicated;
 use crate::placement::{DEFAULT_REPLICATION_FACTOR, NodeFlag, enable_default_factor};
 
 /// A new leader waits this long before it takes a disconnected node for dead. The leader may itself be returning from a network
@@ -63,7 +65,8 @@ impl ReplicatedMetadata {
             // Others say a little later where they are reached.
             let is_sure = known.is_none() || !node.address.is_empty() || member == self.peers.me().raw();
             let is_news = known != Some(&node) && is_sure;
-            if self.state.forgotten.contains(&member) || !is_news {
+            let is_removed = self.state.forgotten.contains(&member);
+            if !is_news || is_removed && !self.may_readmit(member, &node) {
                 continue;
             }
             if known.is_none() {
@@ -108,12 +111,54 @@ impl ReplicatedMetadata {
                 {
                     self.conclude_placement(NodeFlag::Shrunk.set(member, true));
                 }
+                if let Some(replacement) = before.filter(|_| is_removed) {
+                    changes.push(ClusterOp::ReadmitNode { member, replacement });
+                    continue;
+                }
                 changes.extend(before.map(|member| ClusterOp::RemoveNode { member }));
                 tracing::info!(node = &*node.name, replaces = before.is_some(), "node joined the cluster");
             }
             changes.push(ClusterOp::AddNode { member, node });
         }
         changes.into_iter().for_each(|change| self.conclude(change));
+    }
+
+    /// Whether a removed member has returned in place of its replacement, as it does after a start with a missing mount.
+    ///
+    /// It keeps its votes in the shards until the replacement has their data, but the replacement cannot run while it has the address. A
+    /// member that no shard needs is about to be dismissed.
+    fn may_readmit(&self, member: u64, node: &NodeRecord) -> bool {
+        let replacement = self.state.nodes.iter().find(|(_, other)| *other == node);
+        let replacement = replacement.and_then(|(raw, _)| MemberId::from_raw(*raw));
+        let (Some(member), Some(replacement)) = (MemberId::from_raw(member), replacement) else { return false };
+        let is_in = |group| self.shards.membership().configuration(group).contains(member);
+        // The replacement may have run an earlier release, and does not run again to announce its upgrade.
+        let mut readers = self.peers.members().into_iter().filter(|other| *other != replacement).chain([member]);
+        is_in(METADATA)
+            && self.shards.table().shard_ids().map(durable::shard_group).any(is_in)
+            && self.has_had_time_to_reconnect()
+            && !self.peers.is_reached_by_peer(replacement)
+            && readers.all(|reader| self.peers.peer_supports(reader, FeatureLevel::READMISSION))
+    }
+
+    /// Applies [`ClusterOp::ReadmitNode`].
+    pub(super) fn apply_readmission(&mut self, member: u64, replacement: u64, cause: Cause<'_>) -> Applied {
+        let Replicated { nodes, forgotten, .. } = &mut self.state;
+        let Some(node) = forgotten.contains(&member).then(|| nodes.remove(&replacement)).flatten() else {
+            return Applied::Unchanged;
+        };
+        if !matches!(cause, Cause::Elsewhere) {
+            tracing::warn!(
+                node = &*node.name,
+                "node has returned with its previous data directory, and is a member again"
+            );
+            crate::audit::Actor::internal().record("node.add", "", &node.name).succeeded();
+        }
+        forgotten.remove(&member);
+        forgotten.insert(replacement);
+        nodes.insert(member, node);
+        self.tell_nodes();
+        Applied::Changed
     }
 
     /// Whether this node and the connected ones are a majority of the metadata voters.

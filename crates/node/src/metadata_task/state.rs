@@ -9,6 +9,7 @@ use cluster::MemberId;
 use durable::{METADATA, Store};
 use metadata::{ClusterOp, Directory, Input as Fields, NodeRecord, Op, OwnerNode, admin, apply_in_cluster, snapshot};
 use queue::QueueId;
+use replication::FeatureLevel;
 use rustc_hash::FxHashMap;
 use shards::Shards;
 use storage::{Index, Snapshots, StorageError, aside};
@@ -27,7 +28,7 @@ pub(crate) struct Replicated {
     pub(super) homes: FxHashMap<QueueId, OwnerNode>,
     /// The nodes of the cluster.
     pub(crate) nodes: BTreeMap<u64, NodeRecord>,
-    /// Those that were taken out. They are not let in again: their votes were given to others.
+    /// The removed members. `ClusterOp::AddNode` does not admit them again.
     pub(super) forgotten: BTreeSet<u64>,
 }
 
@@ -41,15 +42,15 @@ pub(crate) fn store_replicated(
     applied: Index,
 ) -> Result<(), StorageError> {
     let state = Replicated { applied, ..Replicated::default() };
-    snapshots.store(NAME, &[encode_all(directory, &state)]).map(drop)
+    snapshots.store(NAME, &[encode_all(directory, &state, true)]).map(drop)
 }
 
 pub(super) fn encode(shards: &Shards, state: &Replicated) -> Bytes {
-    encode_all(shards.directory(), state)
+    encode_all(shards.directory(), state, shards.peers().all_support(FeatureLevel::FORMER_ROUTES))
 }
 
 /// The state as bytes: counts and pairs of what is in no directory, then the directory as everywhere, then what lives in memory.
-fn encode_all(directory: &Directory, state: &Replicated) -> Bytes {
+fn encode_all(directory: &Directory, state: &Replicated, has_former_routes: bool) -> Bytes {
     let mut out = BytesMut::new();
     out.extend_from_slice(&(state.runs.len() as u64).to_le_bytes());
     for (run, number) in &state.runs {
@@ -66,6 +67,9 @@ fn encode_all(directory: &Directory, state: &Replicated) -> Bytes {
     let mut builder = snapshot::Builder::new(state.applied);
     builder.add_directory(directory);
     builder.add_transient(directory, &state.homes);
+    if has_former_routes {
+        builder.add_former_routes(directory);
+    }
     builder.add_mqtt(directory);
     out.extend_from_slice(&builder.finish());
     out.freeze()
@@ -169,6 +173,15 @@ fn add_nodes(payload: &[u8], nodes: &mut StoredNodes) {
                 nodes.removed.remove(&member);
             }
             ClusterOp::RemoveNode { member } => _ = nodes.removed.insert(member),
+            ClusterOp::ReadmitNode { member, replacement }
+                if nodes.removed.contains(&member) && !nodes.removed.contains(&replacement) =>
+            {
+                if let Some(node) = nodes.added.get(&replacement).cloned() {
+                    nodes.added.insert(member, node);
+                }
+                nodes.removed.remove(&member);
+                nodes.removed.insert(replacement);
+            }
             _ => {}
         }
     }

@@ -1,7 +1,7 @@
 //! The last records of the queues that have had a dead letter exchange.
 //!
-//! A message that has left its queue follows that record, even if a policy has removed the exchange since. The record of a non-durable
-//! queue also outlives the queue's deletion, because its shard still sends the remaining dead letters.
+//! A message that has left its queue follows that record if the metadata lacks the route, as after a snapshot from an earlier release.
+//! The record of a non-durable queue also outlives the queue's deletion, because its shard still sends the remaining dead letters.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

@@ -108,13 +108,13 @@ impl ShardContext {
         }
     }
 
-    /// The virtual host of a queue, and its last record that had a dead letter exchange.
+    /// The virtual host of a queue, and its last record that had a dead letter route.
     pub fn last_dead_lettering(&self, queue: QueueId) -> Option<(Weak<Vhost>, Arc<QueueRecord>)> {
         self.dead_letter_sources.lock().get(queue)
     }
 
     fn remember_dead_lettering(&self, vhost: &Arc<Vhost>, record: &Arc<QueueRecord>) {
-        if record.settings.dead_letter_exchange.is_some() {
+        if record.last_dead_letter_route().is_some() {
             self.dead_letter_sources.lock().remember(vhost, record);
         }
     }
