@@ -596,6 +596,20 @@ fn the_records_of_a_loss_and_of_an_outlived_recovery_are_read() {
     Wire::open(cluster.node(1)).has_ready("orders", 3);
 }
 
+/// The snapshots have the former route of five dead letters. The logs have the readmission of node `c`.
+#[test]
+fn a_former_dead_letter_route_and_a_readmission_are_read() {
+    let cluster = Cluster::start_many(&vec![String::new(); 3], |setup| {
+        let data = setup.data_dir.as_ref().expect("each node has a directory");
+        unpack("readmitted", &data.file_name().expect("the node's name").to_string_lossy(), data);
+    });
+    cluster.is_whole();
+    let mut c = Wire::open(cluster.node(2));
+    c.has_ready("bulk", 300);
+    c.call(queue_declare("dead").with(|m| m.durable = true));
+    c.has_ready("dead", 5);
+}
+
 #[test]
 fn a_node_that_has_left_its_cluster_does_not_start_as_a_provisional_one() {
     for has_left in [true, false] {

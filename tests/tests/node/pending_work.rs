@@ -149,7 +149,7 @@ fn dead_letters_keep_their_removed_route_across_a_metadata_snapshot() {
         let mut snapshots = std::fs::read_dir(directory.path().join("snapshots")).expect("the directory exists");
         snapshots.any(|file| {
             let name = file.expect("the directory is readable").file_name().to_string_lossy().into_owned();
-            name.starts_with("metadata.") && name.ends_with(".snapshot")
+            name.starts_with("replicated-metadata.") && name.ends_with(".snapshot")
         })
     });
 
