@@ -382,6 +382,23 @@ mod tests {
         }
     }
 
+    /// A member with a fast disk must not start the next election before the slow voters have synced their votes.
+    #[test]
+    fn a_leader_is_elected_if_only_a_minority_has_fast_disks() {
+        for seed in 0..20 {
+            let Some((mut world, leader)) = calm(seed) else { continue };
+            let (count, term) = (world.hosts.len(), term_of_lead(&world, leader));
+            for (number, host) in world.hosts.iter_mut().enumerate() {
+                let is_fast = (number + count - leader - 1) % count < (count - 1) / 2;
+                host.crawl = Duration::from_millis(if is_fast { 0 } else { 1600 });
+            }
+            let has_new_leader = |world: &World| (0..count).any(|host| term_of_lead(world, host) > term);
+            let limit = world.now + Duration::from_secs(60);
+            world.hosts[leader].paused_until = world.now + Duration::from_secs(3);
+            assert!(world.run(limit, has_new_leader), "seed {seed}: {}", describe(&world));
+        }
+    }
+
     /// A leader hands over, and hears nothing more: neither that it worked, nor that it did not.
     #[test]
     fn a_leader_that_hands_over_delivers_no_more() {

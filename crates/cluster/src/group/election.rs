@@ -77,7 +77,11 @@ impl Group {
         let has_leader = self.leader().is_some();
         self.stall.abstains_until.take_if(|until| has_leader || *until <= now);
         if self.is_leader() || self.may_campaign() {
+            let was_awaiting_votes = self.awaits_votes();
             self.raft.tick();
+            if was_awaiting_votes && !self.awaits_votes() {
+                self.timed_out_elections = self.timed_out_elections.saturating_add(1);
+            }
         }
         self.expire_learners_leader();
         self.after_raft();
@@ -196,15 +200,26 @@ impl Group {
     }
 
     /// Sets the election timeout by rank, because random timeouts sometimes cause a split vote. A member that has voted
-    /// also allows for the time to sync the votes.
+    /// also allows for the time to sync the votes. It knows only its own disk, so its timeout doubles with each repeated failure.
     pub(super) fn set_election_timeout(&mut self) {
+        if self.leader().is_some() {
+            self.timed_out_elections = 0;
+        }
         let least = self.config.election_ticks as usize;
         let timeout = (least + FIRST_CANDIDATE_TICKS + TICKS_PER_RANK * self.rank(self.leader())).min(2 * least - 1);
         let is_voting = self.leader().is_none() && self.raft.raft.vote != INVALID_ID;
         let writes = if is_voting { self.disk.delay() * ELECTION_WRITES } else { Duration::ZERO };
         let ticks = writes.as_micros().div_ceil(self.config.tick.as_micros().max(1));
         let ticks = usize::try_from(ticks).unwrap_or(usize::MAX);
-        self.election_timeout = timeout.saturating_add(ticks).min(least * LONGEST_ELECTION - 1);
+        let doublings = if self.awaits_votes() { self.timed_out_elections.saturating_sub(1) } else { 0 };
+        let backed_off = timeout.saturating_mul(2_usize.saturating_pow(doublings));
+        self.election_timeout = timeout.saturating_add(ticks).max(backed_off).min(least * LONGEST_ELECTION - 1);
+    }
+
+    /// Whether this member has voted in the current term, and waits for the result.
+    fn awaits_votes(&self) -> bool {
+        let raft = &self.raft.raft;
+        self.leader().is_none() && raft.vote != INVALID_ID && raft.state != StateRole::PreCandidate
     }
 
     // ---- votes --------------------------------------------------------------------------------------------------------

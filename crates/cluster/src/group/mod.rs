@@ -160,6 +160,8 @@ pub(crate) struct Group {
     counts: GroupCounts,
     /// In ticks. It replaces Raft's randomized timeout.
     election_timeout: usize,
+    /// The elections that have timed out after this member had voted, since it last knew a leader.
+    timed_out_elections: u32,
     /// The commit index in the last hard state that was submitted to the log.
     commit_written: u64,
     /// The ticks since the last periodic write of the commit index.

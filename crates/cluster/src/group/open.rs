@@ -177,6 +177,7 @@ impl Group {
             last_raft_state: (0, StateRole::Follower, INVALID_ID, INVALID_ID),
             counts: GroupCounts::default(),
             election_timeout: 0,
+            timed_out_elections: 0,
             commit_written,
             ticks_since_commit: 0,
             recent_commit: super::election::RecentCommit::default(),
