@@ -22,6 +22,8 @@ const SIGNIFICANT_MESSAGES: u64 = 100;
 const LOAD_UNITS: u64 = 1 << 30;
 /// How long a command waits for the transfers. A node must have been healthy for five seconds before it receives leadership.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(15);
+/// The first transfer records the leaders of all shards. A concurrent one does the same, so each repeats its own choice after this delay.
+const CONCURRENT_CHOICE_DELAY: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Admin {
@@ -96,17 +98,28 @@ impl Admin {
         if let Some(old) = self.node.peers().member_below(FeatureLevel::LARGE_CLUSTERS) {
             return Err(refused(&format!("node {old} must be upgraded first")));
         }
-        let (before, rules) = (self.node.membership().preferred_leaders(), self.node.membership().placement_rules());
+        let (before, stored) = (self.node.membership().preferred_leaders(), self.chosen_leaders());
+        let before: BTreeMap<ShardId, MemberId> = (0..).map(ShardId).zip(before).collect();
         // The other shards keep their leaders, although the default would compensate for this one.
-        let mut choices: BTreeMap<ShardId, Option<MemberId>> =
-            (0..).map(ShardId).zip(before.into_iter().map(Some)).collect();
-        choices.insert(shard, Some(target.member));
-        self.choose_leaders(choices.clone()).await?;
+        let mut choices = before.clone();
+        choices.retain(|other, leader| stored.get(other) != Some(leader));
+        choices.insert(shard, target.member);
+        self.choose_leaders(choices.iter().map(|(shard, leader)| (*shard, Some(*leader))).collect()).await?;
+        if choices.len() > 1 {
+            sleep(CONCURRENT_CHOICE_DELAY).await;
+            self.choose_leaders([(shard, Some(target.member))].into()).await?;
+        }
         if self.await_leaders(&[(shard, target.member)]).await {
             return Ok(());
         }
-        let earlier = choices.into_keys().map(|shard| (shard, rules.leaders.get(&shard_group(shard)).copied()));
-        self.choose_leaders(earlier.collect()).await?;
+        let mut written = stored.clone();
+        written.extend(&choices);
+        let earlier = match self.chosen_leaders() == written {
+            true => choices.into_keys().map(|shard| (shard, stored.get(&shard).copied())).collect(),
+            // Another command has changed the choices since, and relies on those of the other shards.
+            false => [(shard, stored.get(&shard).or(before.get(&shard)).copied())].into(),
+        };
+        self.choose_leaders(earlier).await?;
         Err(refused("it did not take over in time; check its replication lag, disk and network"))
     }
 
@@ -122,6 +135,12 @@ impl Admin {
         let all_messages = samples.iter().map(|(_, messages)| messages).sum::<u64>().max(SIGNIFICANT_MESSAGES);
         let load = |(queues, messages)| queues * LOAD_UNITS / all_queues + messages * LOAD_UNITS / all_messages;
         samples.into_iter().map(load).collect()
+    }
+
+    /// The choices in the metadata.
+    fn chosen_leaders(&self) -> BTreeMap<ShardId, MemberId> {
+        let leaders = self.node.membership().placement_rules().leaders.into_iter();
+        leaders.filter_map(|(group, leader)| Some((durable::group_shard(group)?, leader))).collect()
     }
 
     async fn choose_leaders(&mut self, choices: BTreeMap<ShardId, Option<MemberId>>) -> Result<(), AdminError> {

@@ -207,6 +207,23 @@ fn the_leader_locator_comes_from_the_policy_the_argument_or_the_configuration() 
 }
 
 #[test]
+fn concurrent_transfers_do_not_undo_each_other() {
+    let cluster = balanced_cluster("");
+    declare(cluster.node(0), "q", SHARDS, &balanced());
+    let before = leaders(cluster.node(0));
+    let moved: Vec<_> = before.iter().filter(|(_, leader)| *leader != "c").map(|(queue, _)| queue).take(4).collect();
+    thread::scope(|scope| {
+        for queue in &moved {
+            scope.spawn(|| cluster.node(0).ctl_ok(&["transfer_leadership", queue, "c"]));
+        }
+    });
+    eventually("c leads all four queues", || {
+        let after = leaders(cluster.node(0));
+        moved.iter().all(|queue| after[*queue] == "c")
+    });
+}
+
+#[test]
 fn a_transferred_leader_stays_until_a_rebalance() {
     let mut cluster = balanced_cluster("");
     declare(cluster.node(0), "q", SHARDS, &balanced());
