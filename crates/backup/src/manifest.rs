@@ -62,7 +62,7 @@ pub struct QueueEntry {
     pub name: String,
     /// Its type.
     pub kind: QueueKind,
-    /// Whether it has a dead letter exchange.
+    /// Whether it has a dead letter exchange, or has had one.
     pub dead_letters: bool,
     /// The sequence numbers or offsets of its messages.
     pub live: Ranges,

@@ -9,7 +9,7 @@ use amq_protocol::protocol::confirm;
 use tempfile::TempDir;
 use warrenmq_tests::clock::FakeClock;
 use warrenmq_tests::cluster::{Cluster, free_address};
-use warrenmq_tests::methods::queue_declare;
+use warrenmq_tests::methods::{queue_declare, table, text};
 use warrenmq_tests::mqtt::{self, Connect, Publish, number_property};
 use warrenmq_tests::{Node, Setup, Starting, Wire, With, eventually};
 
@@ -217,6 +217,27 @@ fn a_new_queue_keeps_the_dead_letter_route_of_its_policy_in_a_handover() {
     client.has_ready("dead", 3);
     client.call(queue_declare("q2").with(|m| m.durable = true));
     assert!(a.ctl_ok(&["list_queues", "-s", "name", "policy"]).contains("q2\t\n"), "other queues get no policy");
+}
+
+#[test]
+fn a_handover_keeps_its_backup_for_dead_letters_on_a_removed_route() {
+    let (_directory, [mut a, mut b, mut c]) = joined_nodes(true);
+    [&mut a, &mut b, &mut c].into_iter().for_each(Node::kill);
+    fs::remove_dir_all(c.data_dir()).expect("the data directory exists");
+    let c = Node::start_as(c.setup().clone());
+    let mut client = Wire::open(&c);
+    client.call(
+        queue_declare("q").with(|m| (m.durable, m.arguments) = (true, table([("x-queue-type", text("quorum"))]))),
+    );
+    client.publish("", "q", "waits").has_ready("q", 1);
+    let policy = r#"{"message-ttl":1,"dead-letter-exchange":"amq.direct","dead-letter-strategy":"at-least-once",
+        "overflow":"reject-publish"}"#;
+    c.ctl_ok(&["set_policy", "short", "^q", policy]);
+    client.has_ready("q", 0);
+    c.ctl_ok(&["clear_policy", "short"]);
+    let _returned = [&a, &b].map(|node| Starting::begin(node.setup().clone())).map(Starting::end);
+    eventually("the handover is complete", || c.log().contains("handed over the definitions and messages"));
+    assert!(c.data_dir().join("before-reset-1/not-handed-over.wmqbackup").exists(), "{}", c.log());
 }
 
 #[test]

@@ -178,6 +178,6 @@ pub(super) fn describe(contents: QueueEntry, vhost: &str, record: &QueueRecord) 
         None if record.id.is_stream() => QueueKind::Stream,
         None => QueueKind::Queue,
     };
-    let dead_letters = record.settings.dead_letter_exchange.is_some();
+    let dead_letters = record.last_dead_letter_route().is_some();
     QueueEntry { id: record.id.0, vhost: vhost.into(), name: (*record.name).into(), kind, dead_letters, ..contents }
 }

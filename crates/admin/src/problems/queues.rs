@@ -209,7 +209,8 @@ impl About<'_> {
                 Severity::Warning,
                 format!("Queue '{name}' holds {count} dead-lettered messages, but has no dead-letter exchange"),
                 "Its dead-letter exchange was removed before they had reached their targets".to_owned(),
-                "If this persists, set a dead-letter exchange in the queue's policy again".to_owned(),
+                "If this persists, set a dead-letter exchange in the queue's policy again. Do so before a backup, because a restore \
+                 drops the expired ones".to_owned(),
             )
         })
     }

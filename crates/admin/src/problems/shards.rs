@@ -46,6 +46,13 @@ impl Admin {
             weight: 0,
         };
         if !membership.has_quorum(group) {
+            let members = self.node.peers().members();
+            let remedy = match voters.iter().all(|voter| members.contains(voter)) {
+                true => "Start those nodes",
+                false => {
+                    "Start those nodes. If some have started on empty directories, restart one at a time with its previous data"
+                }
+            };
             let voters =
                 self.node.groups().configuration(shard).map_or_else(String::new, |_| format!(" ({})", names()));
             let (count, queues) = self.queues_in_shard(shard, MAX_NAMED_QUEUES);
@@ -54,9 +61,7 @@ impl Admin {
                 Severity::Critical,
                 format!("Shard {shard} has lost its majority, and {count} queues are unavailable"),
                 format!("Most of its voters{voters} are down. {queues}"),
-                format!(
-                    "Start those nodes. If they are permanently lost: rabbitmq-queues recover_shard {shard} --accept-loss"
-                ),
+                format!("{remedy}. If they are permanently lost: rabbitmq-queues recover_shard {shard} --accept-loss"),
             ));
         }
         let wanted =
