@@ -187,3 +187,18 @@ fn a_directory_can_be_listed_while_another_thread_renames_its_files() {
         }
     });
 }
+
+#[test]
+fn a_closed_log_ends_although_submissions_keep_arriving() {
+    let (dir, waiting) = (tempfile::tempdir().unwrap(), Arc::new(Waiting::default()));
+    let (log, mut writer, _) =
+        Log::open(Arc::new(DiskFs), dir.path(), IDENTITY, common::small_options(), waiting.clone()).unwrap();
+    log.submit(submission(1, 1, vec![append(1, 1, "before the close")]));
+    log.close();
+    let has_ended = (2..100).any(|index| {
+        log.submit(submission(1, index, vec![append(index, 1, "after the close")]));
+        writer.turn() == warrenmq_storage::log::Turn::Closed
+    });
+    assert!(has_ended);
+    waiting.wait(GroupId(1), Ticket(1));
+}

@@ -49,6 +49,10 @@ const FILE_OVERHEAD: u32 = HEADER_BYTES + 2 * (FRAME_HEADER_BYTES + FRAME_ALIGNM
 const MAX_SUBMISSION_BYTES: u32 = MAX_FILE_BYTES / 4 * 3;
 const _: () = assert!(MAX_SUBMISSION_BYTES < MAX_FILE_BYTES - FILE_OVERHEAD);
 
+/// The first of these turns writes what was submitted before the close, and the others what its completions submit. A follower keeps
+/// receiving appends, so a turn without submissions may never come.
+const MAX_TURNS_AFTER_CLOSE: u32 = 3;
+
 /// What a turn did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Turn {
@@ -88,6 +92,8 @@ pub struct Writer {
     device: Device,
     /// [`Writer::run`] drives the writer. A simulation calls [`Writer::turn`], and must not depend on the real time.
     is_threaded: bool,
+    /// The turns that began after [`super::Log::close`].
+    turns_after_close: u32,
     tenant: Option<Box<dyn Tenant>>,
 }
 
@@ -150,6 +156,7 @@ impl Writer {
             overlapping: OverlappingSyncs::default(),
             device: Device::default(),
             is_threaded: false,
+            turns_after_close: 0,
             tenant: None,
         }
     }
@@ -181,8 +188,9 @@ impl Writer {
             self.flush();
             self.sync();
         }
+        self.turns_after_close += u32::from(closed);
         match (idle, closed) {
-            (true, true) => Turn::Closed,
+            (_, true) if idle || self.turns_after_close >= MAX_TURNS_AFTER_CLOSE => Turn::Closed,
             (true, false) => Turn::Idle,
             _ => Turn::Worked,
         }
