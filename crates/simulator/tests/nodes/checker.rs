@@ -53,6 +53,8 @@ struct Message {
     seen_by: Option<Holder>,
     /// The hosts whose clients still held it when a partition caused another delivery.
     stale_hosts: Vec<usize>,
+    /// The host and arrival time of each delivery that the network held until another node had received the message.
+    overtaken: Vec<(usize, u64)>,
     /// Somebody said that it is to go.
     may_be_gone: bool,
     /// Somebody was told that it is gone.
@@ -154,6 +156,9 @@ impl Checker {
             && message.seen_by.is_some_and(|last| last.host != host && is_overtaken(last));
         // A delivery that the network has held counts from the partition.
         let since = if is_from_before_partition && !delivered.redelivered { torn_at } else { now };
+        if since < now {
+            message.overtaken.push((host, now));
+        }
         assert!(
             !message.is_gone || is_from_before_partition,
             "{number} comes back though its end was confirmed: {delivered:?} {message:?}"
@@ -192,7 +197,8 @@ impl Checker {
         let leader_changed_at = self.leader_changed_at;
         (settled.queue, settled.message).hash(&mut self.digest);
         let message = self.message(settled.queue, settled.message);
-        let is_displaced = message.can_be_displaced(settled.host, settled.since, leader_changed_at);
+        let is_displaced = message.can_be_displaced(settled.host, settled.since, leader_changed_at)
+            || message.overtaken.contains(&(settled.host, settled.since));
         message.is_gone |= is_sure && !is_displaced && matches!(settled.outcome, Outcome::Ack | Outcome::Discard);
     }
 
