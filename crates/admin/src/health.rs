@@ -28,6 +28,9 @@ pub enum NotReady {
     /// Logins, publishes and declarations wait.
     #[error("the node cannot reach a majority of its cluster, or has not caught up with it")]
     NoQuorum,
+    /// A rolling restart that relied on this node would stop the cluster.
+    #[error("the node was removed or replaced, and has not regained its vote in the cluster's metadata")]
+    Removed,
     /// The metadata has a majority, but a shard with other voters does not.
     #[error(
         "some queues have lost the majority of their replicas. Start the nodes that are down. If they are permanently lost, run \
@@ -72,6 +75,9 @@ impl Admin {
             return Err(NotReady::ListenersSuspended);
         }
         self.check_metadata_lease().await?;
+        if self.node.membership().is_removed_or_returning() {
+            return Err(NotReady::Removed);
+        }
         // With partial replication, one lost shard must not take every node out of service.
         (self.is_partial() || self.has_quorum()).then_some(()).ok_or(NotReady::ShardWithoutQuorum)
     }

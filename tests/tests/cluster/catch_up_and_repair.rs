@@ -251,6 +251,22 @@ fn a_member_that_returns_after_a_start_on_an_empty_directory_votes_again() {
 }
 
 #[test]
+fn a_replaced_member_that_is_not_readmitted_is_not_ready() {
+    let mut cluster = compacted_cluster(150);
+    cluster.stop(2);
+    let empty = tempfile::tempdir().expect("a temporary directory");
+    let mut mistaken = Setup { data_dir: Some(empty.path().join("data")), ..cluster.setup(2).clone() };
+    mistaken.config.get_or_insert_default().push_str("catch_up.max_rate = 1KiB\n");
+    let mistaken = Node::start_as(mistaken);
+    eventually("the catch-up is throttled", || metric(&mistaken, "warrenmq_catch_up_received_bytes_total") > 0);
+    drop(mistaken);
+    cluster.rename(2, "c");
+    cluster.start_one(2);
+    let (_, reason) = cluster.node(2).ctl_fails(&["check_readiness"]);
+    assert!(reason.contains("removed or replaced"), "{reason}");
+}
+
+#[test]
 fn a_corrupt_or_missing_shard_snapshot_is_repaired_at_startup() {
     let mut cluster = compacted_cluster(100);
     restart_with_corruption(&mut cluster, |dir| files(dir, ".snapshot").iter().for_each(|file| flip(file, 20)));

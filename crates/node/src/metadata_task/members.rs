@@ -131,11 +131,13 @@ impl ReplicatedMetadata {
         let replacement = self.state.nodes.iter().find(|(_, other)| *other == node);
         let replacement = replacement.and_then(|(raw, _)| MemberId::from_raw(*raw));
         let (Some(member), Some(replacement)) = (MemberId::from_raw(member), replacement) else { return false };
-        let is_in = |group| self.shards.membership().configuration(group).contains(member);
+        let configuration = |group| self.shards.membership().configuration(group);
+        let mut shards = self.shards.table().shard_ids().map(durable::shard_group).map(configuration);
         // The replacement may have run an earlier release, and does not run again to announce its upgrade.
         let mut readers = self.peers.members().into_iter().filter(|other| *other != replacement).chain([member]);
-        is_in(METADATA)
-            && self.shards.table().shard_ids().map(durable::shard_group).any(is_in)
+        configuration(METADATA).contains(member)
+            // This leader can be a replacement too, and not know the members of a shard.
+            && shards.any(|it| it.is_empty() || it.contains(member))
             && self.has_had_time_to_reconnect()
             && !self.peers.is_reached_by_peer(replacement)
             && readers.all(|reader| self.peers.peer_supports(reader, FeatureLevel::READMISSION))

@@ -257,6 +257,15 @@ impl Membership {
         }
     }
 
+    /// Whether this node is not a member, or votes in a shard while a removed member still has its vote in the metadata group.
+    pub fn is_removed_or_returning(&self) -> bool {
+        let (me, members) = (self.peers.me(), self.peers.members());
+        let votes_in = |group| self.groups.view(group).is_some_and(|view| view.configuration.voters.contains(&me));
+        let lacks_vote = self.shard_map().voters(METADATA).contains(&me) && !votes_in(METADATA);
+        let is_returning = lacks_vote && !self.removed_members().is_empty() && self.groups.ids().any(votes_in);
+        is_returning || !members.is_empty() && !members.contains(&me)
+    }
+
     /// Whether a group in which this node votes waits for a connected node to become a voter. That blocks every removal from the
     /// group. The result is also `true` while the placement is unknown.
     pub fn has_joining_voter(&self) -> bool {
