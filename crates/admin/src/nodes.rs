@@ -17,7 +17,7 @@ use crate::request::Request;
 use crate::{Admin, AdminError, Row, row};
 
 /// How long a node that is drained waits for others to take over what it leads.
-const DRAIN_PATIENCE: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// A queue without a leader for so long is reported: as long as RabbitMQ waits for a leader's answer.
 const ELECTION_PATIENCE: Duration = Duration::from_secs(5);
 /// Until then it is looked at so often.
@@ -185,7 +185,7 @@ impl Admin {
     /// that before.
     pub async fn drain(&self) {
         self.node.close_to_clients(true);
-        self.node.groups().drain(DRAIN_PATIENCE).await;
+        self.node.groups().drain(DRAIN_TIMEOUT).await;
         let closed = self.node.connections().close(MAINTENANCE, |_| true);
         tracing::warn!(
             closed_connections = closed,

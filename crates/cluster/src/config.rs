@@ -18,7 +18,7 @@ pub struct Config {
     /// The unit of raft's clock. 50 ms: an idle node does nothing else than look at its groups twenty times per second.
     pub tick: Duration,
     /// Ticks of silence after which a follower may stand for election: a second, with ticks of 50 ms. A group waits between
-    /// one and two times this long.
+    /// one and two times this long, and up to 20 times while disks are slow.
     pub election_ticks: u32,
     /// Ticks between heartbeats. Far below the election timeout, so that lost ones do not matter.
     pub heartbeat_ticks: u32,
@@ -38,11 +38,11 @@ pub struct Config {
     pub handout_bytes: u64,
     /// Bytes of recent entries that a group keeps in memory, so that leaders do not read what they have just written.
     pub cache_bytes: usize,
-    /// A disk that is so late with a write, beyond what its bytes need, stalls: the node hands over what it leads.
+    /// A disk is stalled if a write takes this much longer than its size explains. The node then transfers its leaderships.
     pub stall_after: Duration,
-    /// A disk counts as well again when its writes were quick for so long.
+    /// A disk has recovered when it has not stalled for this long.
     pub recovered_after: Duration,
-    /// The preferred leader of a group must have been there for so long before the group moves to it.
+    /// The preferred leader of a group must have been healthy for this long before the group moves to it.
     pub balance_after: Duration,
     /// Seed of election timeouts. Each node needs another one; the simulator gives it, the product draws it.
     pub seed: u64,

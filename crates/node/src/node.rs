@@ -26,7 +26,7 @@ use crate::quota::Quotas;
 use crate::settings::Settings;
 
 /// How long a node that stops waits for others to take over what it leads.
-const DRAIN_PATIENCE: Duration = Duration::from_secs(3);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a stopping node waits for the leaders to end its consumers. It covers an election. A shard without a majority never responds.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -275,7 +275,7 @@ impl Node {
     /// Refuses new clients and transfers leadership. From then on, the end of a consumer removes no message from a durable queue.
     pub async fn begin_stop(&self) {
         self.close_to_clients(true);
-        self.groups().drain(DRAIN_PATIENCE).await;
+        self.groups().drain(DRAIN_TIMEOUT).await;
     }
 
     /// Closes all client connections with `320 CONNECTION_FORCED`, and waits up to `timeout` for them and their consumers to end.

@@ -237,7 +237,10 @@ impl Admin {
                 kind: "quorum_lost",
                 severity: Severity::Critical,
                 object: ("cluster", None, self.node.cluster_name()),
-                title: format!("{} queues have no leader", self.unavailable_queue_count()),
+                title: match self.unavailable_queue_count() {
+                    0 if !has_metadata_leader => "The cluster's metadata has no leader".to_owned(),
+                    count => format!("{count} queues have no leader"),
+                },
                 cause: format!(
                     "This node can reach {running} of {} nodes. A queue needs a majority to accept or deliver messages. Its messages are not lost",
                     nodes.len()

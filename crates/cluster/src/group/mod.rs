@@ -184,6 +184,7 @@ pub(crate) struct Group {
     catch_up: CatchUp,
     /// The later epoch that has stopped this member. It then takes no part in Raft.
     fenced_by: Option<u64>,
+    /// Tracks the commits that full logs block. It does not concern slow disks.
     stall: withdrawal::Stall,
     /// The group needs a turn.
     dirty: bool,
