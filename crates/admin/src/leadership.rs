@@ -114,10 +114,14 @@ impl Admin {
         }
         let mut written = stored.clone();
         written.extend(&choices);
-        let earlier = match self.chosen_leaders() == written {
-            true => choices.into_keys().map(|shard| (shard, stored.get(&shard).copied())).collect(),
+        let current = self.chosen_leaders();
+        let earlier = if current == written {
+            choices.into_keys().map(|shard| (shard, stored.get(&shard).copied())).collect()
+        } else if current.get(&shard) == Some(&target.member) {
             // Another command has changed the choices since, and relies on those of the other shards.
-            false => [(shard, stored.get(&shard).or(before.get(&shard)).copied())].into(),
+            [(shard, stored.get(&shard).or(before.get(&shard)).copied())].into()
+        } else {
+            return Err(refused("a later command has chosen another leader"));
         };
         self.choose_leaders(earlier).await?;
         Err(refused("it did not take over in time; check its replication lag, disk and network"))
