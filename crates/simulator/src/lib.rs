@@ -382,19 +382,19 @@ mod tests {
         }
     }
 
-    /// A member with a fast disk must not start the next election before the slow voters have synced their votes.
+    /// The members with fast disks must not start the next election before a slow voter has synced its vote.
     #[test]
     fn a_leader_is_elected_if_only_a_minority_has_fast_disks() {
-        for seed in 0..20 {
+        for seed in 0..30 {
             let Some((mut world, leader)) = calm(seed) else { continue };
             let (count, term) = (world.hosts.len(), term_of_lead(&world, leader));
             for (number, host) in world.hosts.iter_mut().enumerate() {
                 let is_fast = (number + count - leader - 1) % count < (count - 1) / 2;
-                host.crawl = Duration::from_millis(if is_fast { 0 } else { 1600 });
+                host.crawl = Duration::from_millis(if is_fast { 0 } else { 2500 });
             }
             let has_new_leader = |world: &World| (0..count).any(|host| term_of_lead(world, host) > term);
-            let limit = world.now + Duration::from_secs(60);
-            world.hosts[leader].paused_until = world.now + Duration::from_secs(3);
+            let limit = world.now + Duration::from_secs(40);
+            world.hosts[leader].paused_until = limit;
             assert!(world.run(limit, has_new_leader), "seed {seed}: {}", describe(&world));
         }
     }
