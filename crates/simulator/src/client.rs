@@ -62,7 +62,7 @@ impl World {
         }
     }
 
-    fn new_batch(&mut self, at: usize) {
+    pub(crate) fn new_batch(&mut self, at: usize) {
         let count = 1 + self.rng.below(4);
         let mut ops = Vec::new();
         for _ in 0..count {

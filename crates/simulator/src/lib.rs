@@ -399,6 +399,26 @@ mod tests {
         }
     }
 
+    #[test]
+    fn leaders_are_not_balanced_while_a_majority_has_stalled_disks() {
+        let mut tested = 0;
+        for seed in 0..30 {
+            let Some((mut world, _)) = calm(seed).filter(|(world, _)| world.hosts.len() == 5) else { continue };
+            world.run(world.now + Duration::from_secs(5), |_| false);
+            let leader = (0..5).find(|host| leads(&world, *host)).expect("the cluster is calm");
+            let (preferred, term) = ((leader + 1) % 5, term_of_lead(&world, leader));
+            let end = world.now + Duration::from_secs(10);
+            (2..5).for_each(|offset| world.hosts[(leader + offset) % 5].stalled_until = end);
+            world.new_batch(0);
+            world.run(world.now + Duration::from_secs(2), |_| false);
+            let (member, life) = (world.hosts[preferred].member, world.hosts[leader].life);
+            world.with(leader, life, |process, _| process.node.set_preferred_leader(GroupId(0), member));
+            assert!(!world.run(end, |world| term_of_lead(world, leader) != term), "seed {seed}: {}", describe(&world));
+            tested += 1;
+        }
+        assert!(tested > 1, "only {tested} seeds have five nodes");
+    }
+
     /// A leader hands over, and hears nothing more: neither that it worked, nor that it did not.
     #[test]
     fn a_leader_that_hands_over_delivers_no_more() {

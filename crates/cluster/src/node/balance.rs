@@ -228,6 +228,8 @@ impl Node {
         // A leaving voter would hand the group back, possibly before this node can complete the change.
         let preferred = group.preferred_leader(is_good).filter(|it| !group.is_leaving(*it))?;
         let long_enough = self.peers.good_for(preferred, now) >= self.config.balance_after;
-        (preferred != self.me && long_enough && group.can_take_over(preferred)).then_some(preferred)
+        // An election that needs the vote of a slow disk can interrupt the group for many timeouts.
+        let is_quick = || group.configuration().quorum(|voter| voter == self.me || self.peers.is_good(voter));
+        (preferred != self.me && long_enough && is_quick() && group.can_take_over(preferred)).then_some(preferred)
     }
 }
