@@ -1,4 +1,4 @@
-//! What a node may use, and how patient it is.
+//! The limits and timeouts of a node's Raft groups.
 
 use std::time::Duration;
 
@@ -15,24 +15,23 @@ pub fn scale_timeout(timeout: Duration, election_timeout: Duration) -> Duration 
 /// The settings of a node's consensus. All nodes of a cluster should have the same timings.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The unit of raft's clock. 50 ms: an idle node does nothing else than look at its groups twenty times per second.
+    /// The unit of Raft's logical clock. An idle node wakes once per tick.
     pub tick: Duration,
-    /// Ticks of silence after which a follower may stand for election: a second, with ticks of 50 ms. A group waits between
+    /// The ticks without a message from the leader after which a follower may campaign. A group waits between
     /// one and two times this long, and up to 20 times while disks are slow.
     pub election_ticks: u32,
-    /// Ticks between heartbeats. Far below the election timeout, so that lost ones do not matter.
+    /// The ticks between heartbeats. Several fit into the election timeout, so that a lost one causes no election.
     pub heartbeat_ticks: u32,
-    /// How long a follower is bound to a leader that it heard of, when the network is quick: a tenth of a second. A leader that died is
-    /// replaced no sooner; one that hears nothing for so long does nothing that needs a lease, so it is far above what a busy machine takes to answer.
+    /// How long a follower promises, with each heartbeat response, not to support another leader. It is the lease duration on a fast
+    /// network, and the minimum failover time. It must be well above the response time of a busy machine.
     pub promise: Duration,
-    /// Largest payload of an entry in bytes. Larger ones are refused; the log could not hold what is much larger.
+    /// Largest payload of an entry in bytes. Larger ones are refused, because the log limits the size of a record.
     pub max_entry_bytes: usize,
-    /// An append message is filled up to here, so that a heartbeat need not wait long behind one.
+    /// The target size of an append message. It bounds the time that a heartbeat waits behind one.
     pub append_bytes: u64,
-    /// Append messages that a follower may have unanswered. With [`Config::append_bytes`] the limit of bytes in flight to
-    /// each follower and group: 16 MiB.
+    /// The unacknowledged append messages per follower and group. With [`Config::append_bytes`], it limits the bytes in flight.
     pub inflight_appends: usize,
-    /// Bytes that a leader may have proposed in a group and not committed. Beyond, proposals are refused and publishers wait.
+    /// Bytes that a leader may have proposed in a group and not committed. Further proposals are refused, and publishers wait.
     pub uncommitted_bytes: u64,
     /// Bytes of committed entries that are emitted at once. It also bounds those that were read from disk and are not applied yet.
     pub handout_bytes: u64,
@@ -44,7 +43,7 @@ pub struct Config {
     pub recovered_after: Duration,
     /// The preferred leader of a group must have been healthy for this long before the group moves to it.
     pub balance_after: Duration,
-    /// Seed of election timeouts. Each node needs another one; the simulator gives it, the product draws it.
+    /// The seed of the election jitter. It is random in production, and fixed in the simulator.
     pub seed: u64,
 }
 
@@ -70,7 +69,7 @@ impl Default for Config {
 }
 
 impl Config {
-    /// The least time for which a follower that heard of its leader elects no other.
+    /// The minimum time from a leader's last message until its follower campaigns.
     pub fn election_timeout(&self) -> Duration {
         self.tick * self.election_ticks
     }
@@ -80,8 +79,8 @@ impl Config {
         scale_timeout(timeout, self.election_timeout())
     }
 
-    /// The longest time for which a follower can be bound: then it may elect another. It counts ticks, and the first may come right after it
-    /// heard of its leader.
+    /// The longest promise that a follower can keep. It is one tick less than the election timeout, because the first tick can directly
+    /// follow the leader's message.
     pub fn longest_promise(&self) -> Duration {
         self.tick * (self.election_ticks - 1)
     }

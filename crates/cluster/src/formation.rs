@@ -1,23 +1,21 @@
-//! How a cluster begins: nodes that know each other's names agree, once, on who the first members are.
+//! Cluster formation: the nodes of a configured list agree, once, on the first members.
 //!
-//! Every node says how it is ([`Announcement`]) to each node that it has a link to. A node without a cluster, and without having
-//! agreed to one, agrees to
+//! Each node sends its state in an [`Announcement`] to every connected node. A node without a cluster accepts one [`Agreement`]:
 //!
-//! - what it proposes itself: all that it hears of, itself included, if they are a majority of the configured list, all have the
-//!   same list, none of them has a cluster or has agreed to one, it has the first name among them, and some time has passed for
-//!   the others to come;
-//! - what another has agreed to, if it is among the members there.
+//! - Its own proposal, which names itself and all connected nodes of the list. It proposes only if they are a majority of the list, have
+//!   the same list, and have neither a cluster nor an agreement. The node with the first name proposes, after [`GRACE`] or when the list
+//!   is complete.
+//! - The agreement of another node, if it names this node as a founder.
 //!
-//! It does so once: what it agreed to goes to disk ([`Action::Agree`]) before it is announced. The cluster *is* when a majority of the
-//! configured list has agreed to it, and only then are groups opened ([`Action::Begin`]). Two majorities of one list
-//! have a node in common, so there are never two clusters. Nodes that come later, and nodes with an empty disk, join
-//! ([`Action::Join`]): the cluster adds them. A node that agreed to a cluster that can no longer be, as another one is, has to start over
-//! with an empty data directory, in which there is nothing to lose ([`Action::StartOver`]).
+//! A node stores its agreement ([`Action::Agree`]) before it announces it. The cluster exists when a majority of the list has the same
+//! agreement, and the nodes then open their groups ([`Action::Begin`]). Two majorities of one list share a node, so at most one cluster
+//! forms. A late node, or one with an empty disk, joins that cluster ([`Action::Join`]). A node that has agreed to a different cluster
+//! has no data yet, and clears its data directory ([`Action::StartOver`]).
 //!
-//! A list with one name has that node begin alone, and all others join it. The caller can also let a node of a longer list
+//! If the list has one name, that node forms the cluster and all others join it. The caller can also let a node of a longer list
 //! begin alone, outside these rules, once it has established that no other listed node is running.
 //!
-//! A node that has its groups needs none of this: the whole cluster comes back from its logs, in any order.
+//! A node that already has its groups skips formation. An existing cluster restarts from its logs, in any order.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -31,7 +29,7 @@ use crate::{
 /// UUID of a node or a cluster.
 pub type Id = [u8; 16];
 
-/// After a majority is there, the first one waits so long for the rest: they need not be added one by one then.
+/// How long the proposer waits for the other nodes once it has a majority. They then need no membership change to join.
 pub const GRACE: Duration = Duration::from_secs(3);
 
 const VERSION: u8 = 1;
@@ -46,47 +44,47 @@ pub struct Founder {
     pub node: Id,
 }
 
-/// A cluster that a node agreed to: to be kept on disk as it is, with the cluster's id as the node's.
+/// The cluster that a node has agreed to form. The node stores it, and adopts the cluster's ID.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Agreement {
-    /// The cluster's id.
+    /// The cluster's ID.
     pub cluster: Id,
-    /// Its first members, by name.
+    /// Its first members, sorted by name.
     pub founders: Vec<Founder>,
 }
 
-/// How far a node is.
+/// A node's formation state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Standing {
     /// It has no cluster.
     Free,
-    /// It agreed to one that it does not know to be yet.
+    /// It has an agreement, and does not know yet whether a majority has the same.
     Agreed(Agreement),
-    /// It is in one.
+    /// It is a member of this cluster.
     Member(Id),
 }
 
-/// What a node says of itself.
+/// The state that a node sends to the others.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Announcement {
-    /// Itself.
+    /// The sender.
     pub founder: Founder,
-    /// Of the list that it was configured with.
+    /// The digest of its configured node list.
     pub list: [u8; 32],
-    /// How far it is.
+    /// Its formation state.
     pub standing: Standing,
 }
 
-/// What is to be done.
+/// The caller's next step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Store this durably, and call [`Formation::agreed`].
     Agree(Agreement),
-    /// The cluster is. Open the groups with these members, and store that this node is in it; formation is over.
+    /// The cluster exists. Open the groups with these members, and store this node's membership. This ends formation.
     Begin(Agreement),
-    /// There is a cluster. Join it: open the groups without members, and wait to be added; formation is over.
+    /// A cluster exists without this node. Open the groups without members, and wait to be added. This ends formation.
     Join(Id),
-    /// Another cluster came to be than this node agreed to. Remove the data directory, which holds nothing, and start anew.
+    /// A different cluster has formed. Clear the data directory, which has no messages, and repeat formation.
     StartOver(Id),
 }
 
@@ -94,20 +92,23 @@ pub enum Action {
 #[derive(Debug)]
 pub struct Formation {
     own: Founder,
-    /// Names, sorted.
+    /// The configured names, sorted.
     list: Vec<String>,
+    /// The digest of `list`.
     digest: [u8; 32],
     standing: Standing,
+    /// The latest announcement of each connected node.
     heard: BTreeMap<Id, Announcement>,
-    /// Since when a majority is there.
+    /// When a majority of the list became ready for a proposal.
     majority_since: Option<Duration>,
+    /// The caller has received [`Action::Agree`], and has not stored the agreement yet.
     asked: bool,
-    is_patient: bool,
+    /// See [`Self::with_full_grace`].
+    waits_for_grace: bool,
 }
 
 impl Formation {
-    /// A node with this name and id, of which the list must have the former. `agreement` is what it agreed to before it was
-    /// restarted.
+    /// Starts formation. The node's own name is added to the list. `agreement` is the one that it stored before a restart.
     pub fn new(own: Founder, mut list: Vec<String>, agreement: Option<Agreement>) -> Formation {
         if !list.contains(&own.name) {
             list.push(own.name.clone());
@@ -124,40 +125,40 @@ impl Formation {
             heard: BTreeMap::new(),
             majority_since: None,
             asked: false,
-            is_patient: false,
+            waits_for_grace: false,
         }
     }
 
-    /// Has the node wait for [`GRACE`] even if the whole list is there. One that begins the cluster alone may have lost its disk, and finds by then that others
-    /// have a cluster, in which it has its place.
+    /// Makes the node wait for [`GRACE`] even if the list is complete. A sole founder may have lost its disk, and needs that time to
+    /// discover its existing cluster.
     #[must_use]
-    pub fn patient(mut self) -> Formation {
-        self.is_patient = true;
+    pub fn with_full_grace(mut self) -> Formation {
+        self.waits_for_grace = true;
         self
     }
 
-    /// What is to be said to every node with a link, now and whenever it changes.
+    /// The announcement for every connected node. Send it again whenever it changes.
     pub fn announcement(&self) -> Announcement {
         Announcement { founder: self.own.clone(), list: self.digest, standing: self.standing.clone() }
     }
 
-    /// Another node has said how it is.
+    /// Records the announcement of another node.
     pub fn heard(&mut self, announcement: Announcement) {
         self.heard.insert(announcement.founder.node, announcement);
     }
 
-    /// The link to a node is gone.
+    /// Forgets a node whose connection has closed.
     pub fn lost(&mut self, node: Id) {
         self.heard.remove(&node);
     }
 
-    /// What was to be agreed to is on disk.
+    /// Reports that the agreement of [`Action::Agree`] is on disk.
     pub fn agreed(&mut self, agreement: Agreement) {
         self.standing = Standing::Agreed(agreement);
         self.asked = false;
     }
 
-    /// What is to be done now.
+    /// Returns the next step, if one is due.
     pub fn poll(&mut self, now: Duration) -> Option<Action> {
         if let Some(cluster) = self.others(|other| match &other.standing {
             Standing::Member(cluster) => Some(*cluster),
@@ -217,21 +218,21 @@ impl Formation {
         let mut founders: Vec<Founder> = present.iter().map(|other| other.founder.clone()).collect();
         founders.push(self.own.clone());
         founders.sort_unstable();
-        // Two nodes with one name: somebody has to mend the configuration.
+        // A duplicate name is a configuration error, which the operator must correct.
         let unique = founders.windows(2).all(|pair| pair[0].name != pair[1].name);
         if !all_free || !unique || !self.is_majority(founders.len()) || founders.len() > MAX_MEMBERS {
             self.majority_since = None;
             return None;
         }
         let since = *self.majority_since.get_or_insert(now);
-        let complete = founders.len() == self.list.len() && !self.is_patient;
+        let complete = founders.len() == self.list.len() && !self.waits_for_grace;
         let due = complete || now.saturating_sub(since) >= GRACE;
         (due && founders[0] == self.own).then(|| Agreement::of(founders))
     }
 }
 
 impl Agreement {
-    /// The cluster of these founders: its id follows from them.
+    /// The agreement of these founders. The cluster's ID is a digest of their names and IDs.
     pub fn of(mut founders: Vec<Founder>) -> Agreement {
         founders.sort_unstable();
         let parts = founders.iter().flat_map(|founder| [founder.name.as_bytes(), &founder.node[..]]);
@@ -255,17 +256,17 @@ impl Agreement {
         Ok(Agreement { cluster, founders })
     }
 
-    /// For the disk.
+    /// Encodes the stored form.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![VERSION];
         self.put(&mut out);
         out
     }
 
-    /// From the disk.
+    /// Decodes the stored form.
     ///
     /// # Errors
-    /// Bytes that are none, or of a later version.
+    /// The bytes are malformed, or have a later version.
     pub fn decode(bytes: &[u8]) -> Result<Agreement, Malformed> {
         let mut input = Input::new(bytes);
         if input.u8()? != VERSION {
@@ -294,7 +295,7 @@ impl Founder {
 }
 
 impl Announcement {
-    /// As a message.
+    /// Encodes the wire form.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![VERSION];
         self.founder.put(&mut out);
@@ -313,10 +314,10 @@ impl Announcement {
         out
     }
 
-    /// Reads a message of the node `from`, which can speak for itself alone.
+    /// Decodes an announcement that the node `from` has sent.
     ///
     /// # Errors
-    /// Bytes that are none.
+    /// The bytes are malformed, or describe another node.
     pub fn decode(bytes: &[u8], from: Id) -> Result<Announcement, Malformed> {
         let mut input = Input::new(bytes);
         if input.u8()? != VERSION {

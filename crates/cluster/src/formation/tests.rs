@@ -126,7 +126,7 @@ fn nobody_speaks_for_another() {
 fn a_node_that_begins_alone_looks_for_a_cluster_first_and_others_wait_for_it() {
     let listed = |name: &str| {
         let own = Founder { name: name.into(), node: [name.as_bytes()[0]; 16] };
-        Formation::new(own, vec!["a".into()], None).patient()
+        Formation::new(own, vec!["a".into()], None).with_full_grace()
     };
     let (mut a, mut b) = (listed("a"), listed("b"));
     tell(&a, &mut b);

@@ -1,41 +1,41 @@
-//! How quick this node's disk is, as far as the log's reports tell. All groups of the node share it, as they share the disk.
+//! Estimates the write latency of this node's disk from the log's completions. All groups of the node share the estimate.
 //!
-//! What counts is the time that a write takes beyond what its bytes need: a large message is no slow disk. So each write has a time
-//! at which even a modest disk would have taken all that was submitted until then, and only what comes later is the disk's delay.
+//! A large write does not indicate a slow disk. Each write therefore has a due time, at which a disk with a low throughput would have
+//! written all bytes submitted so far. Only the time after that counts as delay.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
     time::Duration,
 };
 
-/// Bytes per second that a disk takes at least: a hard disk that has other work too.
-const LEAST_RATE: u64 = 16 << 20;
+/// The assumed throughput of the slowest healthy disk: a hard disk that also has other work.
+const MIN_BYTES_PER_SECOND: u64 = 16 << 20;
 
-/// The disk. Times are in microseconds, on the clock that is given to the node.
+/// The estimate. Times are in microseconds, on the clock that is given to the node.
 #[derive(Debug, Default)]
 pub(crate) struct Disk {
-    /// When all that was submitted would be written at [`LEAST_RATE`].
+    /// When all submitted bytes would be written at [`MIN_BYTES_PER_SECOND`].
     busy_until: AtomicU64,
-    /// How long writes take, when they take long: slowly forgotten as others are quicker.
+    /// The recent maximum delay. Each faster write reduces it by one eighth.
     delay: AtomicU64,
 }
 
 impl Disk {
-    /// So many bytes are submitted. Returns from when on their write is late.
+    /// Records a submitted write, and returns its due time.
     pub(crate) fn submit(&self, bytes: usize, now: Duration) -> Duration {
         let busy = Duration::from_micros(self.busy_until.load(Ordering::Relaxed)).max(now);
-        let until = busy + Duration::from_micros(bytes as u64 * 1_000_000 / LEAST_RATE);
+        let until = busy + Duration::from_micros(bytes as u64 * 1_000_000 / MIN_BYTES_PER_SECOND);
         self.busy_until.store(micros(until), Ordering::Relaxed);
         until
     }
 
-    /// A write is on disk, so much later than its bytes explain.
+    /// Records a write that completed this long after its due time.
     pub(crate) fn took(&self, late: Duration) {
         let before = self.delay.load(Ordering::Relaxed);
         self.delay.store(micros(late).max(before - before / 8), Ordering::Relaxed);
     }
 
-    /// How long a small write takes, when it takes long.
+    /// The recent maximum latency of a small write.
     pub(crate) fn delay(&self) -> Duration {
         Duration::from_micros(self.delay.load(Ordering::Relaxed))
     }

@@ -1,8 +1,8 @@
-//! What a peer's message must be like before raft sees it. Raft trusts its peers and panics where an invariant is broken from
-//! outside: by a forged message, or by a log that was shortened. Here such a message is dropped, or the group stopped.
+//! Validates a peer's message before Raft receives it. Raft trusts its peers, and panics if a forged message or a truncated log violates
+//! an invariant. Such a message is dropped, or stops the group.
 //!
-//! A forged message of somebody who knows the cluster's secret can still make a replica wrong (raft does not survive liars),
-//! but it cannot end the process.
+//! Raft does not tolerate Byzantine faults. A forged message from a peer with the cluster's secret can corrupt a replica, but it cannot
+//! end the process.
 
 use raft::{
     RawNode, StateRole,
@@ -12,23 +12,23 @@ use raft::{
 use super::replica_log::ReplicaLog;
 use crate::member::Configuration;
 
-/// Terms and indexes from outside stay below this, so that adding to them never overflows.
+/// Terms and indexes from outside do not exceed this, so that additions cannot overflow.
 pub(crate) const MAX_NUMBER: u64 = 1 << 60;
 
-/// What to do with a message.
+/// The result of the validation.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// Give it to raft.
+    /// Pass the message to Raft.
     Step,
-    /// Forget it: stale, or forged.
+    /// Drop the message, which is stale or forged.
     Drop(&'static str),
-    /// The leader knows that this replica had entries which it no longer has: up to this index.
+    /// This replica has acknowledged entries up to this index, and no longer has them.
     LostLog(u64),
 }
 
 use Verdict::{Drop, LostLog, Step};
 
-/// Looks at a message of an authenticated peer. May take out of it what is stale.
+/// Validates a message from an authenticated peer, and corrects a stale rejection hint.
 pub(crate) fn check(raft: &RawNode<ReplicaLog>, message: &mut Message) -> Verdict {
     if message.to != raft.raft.id || message.from == raft.raft.id || message.from == 0 {
         return Drop("addressed to another member");
@@ -51,7 +51,7 @@ pub(crate) fn check(raft: &RawNode<ReplicaLog>, message: &mut Message) -> Verdic
         MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse => check_vote(raft),
         MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => Step,
         MessageType::MsgHeartbeatResponse | MessageType::MsgTimeoutNow => Step,
-        // Forwarded proposals and reads, and what raft tells itself.
+        // Forwarded proposals and reads, and Raft's local messages.
         _ => Drop("unexpected message type"),
     }
 }
@@ -60,7 +60,7 @@ fn check_append(raft: &RawNode<ReplicaLog>, message: &Message) -> Verdict {
     if message.log_term > message.term {
         return Drop("log term exceeds the message term");
     }
-    // Raft takes term 0 for that of any entry it does not have.
+    // Raft reports term 0 for every entry that it lacks.
     if (message.log_term == 0) != (message.index == 0) {
         return Drop("entry has no term");
     }
@@ -71,7 +71,7 @@ fn check_append(raft: &RawNode<ReplicaLog>, message: &Message) -> Verdict {
         }
         (index, term) = (entry.index, entry.term);
     }
-    // Raft answers what is at or below the commit index itself; beyond it only the leader of this term may overwrite.
+    // Raft protects the committed entries. Only the leader of this term may overwrite later ones.
     let same_term = message.term == raft.raft.term;
     if same_term && raft.raft.leader_id != 0 && raft.raft.leader_id != message.from {
         return Drop("two leaders in one term");
@@ -86,7 +86,7 @@ fn check_heartbeat(raft: &RawNode<ReplicaLog>, message: &Message) -> Verdict {
     if message.term == raft.raft.term && raft.raft.leader_id != 0 && raft.raft.leader_id != message.from {
         return Drop("two leaders in one term");
     }
-    // A leader tells nobody to commit what it has not acknowledged.
+    // A leader's heartbeat never commits beyond the entries that this follower has acknowledged.
     if message.commit > raft.raft.raft_log.last_index() { LostLog(message.commit) } else { Step }
 }
 
@@ -121,15 +121,14 @@ fn check_append_response(raft: &RawNode<ReplicaLog>, message: &mut Message) -> V
         return Drop("stale rejection");
     }
     if message.reject_hint < progress.matched {
-        // Its log is longer by now: going back further than what matched would resend for nothing, or even ask for a
-        // snapshot.
+        // The follower's log has grown since. A hint below the match index would cause needless resends, or a snapshot.
         (message.reject_hint, message.log_term) = (progress.matched, 0);
     }
     Step
 }
 
 fn check_vote(raft: &RawNode<ReplicaLog>) -> Verdict {
-    // A candidate asks when all that it has is on disk; an answer before is none.
+    // A candidate requests votes only after its whole log is on disk.
     let on_disk = raft.raft.raft_log.persisted == raft.raft.raft_log.last_index();
     if raft.raft.state == StateRole::Candidate && !on_disk { Drop("unsolicited vote") } else { Step }
 }

@@ -157,6 +157,7 @@ pub(crate) struct Group {
     random_count: u64,
     /// The term, role, leader and vote after the last call into Raft, to detect a change.
     last_raft_state: (u64, StateRole, u64, u64),
+    /// The counters for the metrics.
     counts: GroupCounts,
     /// In ticks. It replaces Raft's randomized timeout.
     election_timeout: usize,
@@ -181,6 +182,7 @@ pub(crate) struct Group {
     superseded: superseded::Superseded,
     /// Where the terms began that were elected while a member was absent, oldest first.
     term_starts: Vec<TermStart>,
+    /// Whether this member still lacks the entries that it missed while it was away.
     catch_up: CatchUp,
     /// The later epoch that has stopped this member. It then takes no part in Raft.
     fenced_by: Option<u64>,

@@ -257,7 +257,8 @@ impl Membership {
         }
     }
 
-    /// Whether this node is not a member, or votes in a shard while a removed member still has its vote in the metadata group.
+    /// Whether this node is not a member, or may have been readmitted. In that case it votes in a shard and lacks its assigned vote in
+    /// the metadata group, which still contains a removed member.
     pub fn is_removed_or_returning(&self) -> bool {
         let (me, members) = (self.peers.me(), self.peers.members());
         let votes_in = |group| self.groups.view(group).is_some_and(|view| view.configuration.voters.contains(&me));

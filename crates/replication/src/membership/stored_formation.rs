@@ -420,7 +420,7 @@ impl StoredFormation {
 
 fn formation(own: &Founder, list: &[String], searches_first: bool, agreement: Option<Agreement>) -> State {
     let formation = Formation::new(own.clone(), list.to_vec(), agreement);
-    State::Forming(if searches_first { formation.patient() } else { formation })
+    State::Forming(if searches_first { formation.with_full_grace() } else { formation })
 }
 
 fn founded(agreement: &Agreement) -> State {
