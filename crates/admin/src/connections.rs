@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use inboxes::{ChannelDescription, ConnectionHandle, ConnectionInfo, Description, Event};
 use metadata::{channel_pid, connection_pid};
-use queue::{ConsumerId, Counts, QueueId};
+use queue::{ConsumerId, QueueId};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::oneshot;
@@ -406,13 +406,12 @@ impl Admin {
             single.map(|record| (record.id, Arc::clone(record))).collect();
         let records: Vec<Arc<QueueRecord>> = records.into_values().collect();
         let limit = if self.is_in_a_hurry { SHORT_TIMEOUT } else { Duration::MAX };
-        let counts = match timeout(limit, self.counts(&records)).await {
+        let counts = match timeout(limit, self.available_counts(&records)).await {
             Ok(counts) => counts?,
             // The queues have no leader, so the active consumers are unknown.
             Err(_) => return Ok(BTreeMap::new()),
         };
-        let active = |counts: Option<Counts>| counts.and_then(|counts| counts.active);
-        Ok(records.iter().map(|record| record.id).zip(counts.into_iter().map(active)).collect())
+        Ok(counts.into_iter().filter_map(|(queue, counts)| Some((queue, counts?.active))).collect())
     }
 
     /// Closes a connection, which is named as in [`Admin::connections`]: by `pid` or by `name`.

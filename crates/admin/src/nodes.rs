@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use cluster::{Configuration, MemberId};
 use durable::{METADATA, shard_group};
 use metadata::{Applied, Change, ClusterOp};
+use node::Node;
 use replication::ClusterNode;
 use serde_json::Value;
 use shards::Place;
@@ -189,7 +190,7 @@ impl Admin {
         let closed = self.node.connections().close(MAINTENANCE, |_| true);
         tracing::warn!(
             closed_connections = closed,
-            "node is in maintenance (drain) mode: it leads no queues and accepts no clients"
+            "node is in maintenance (drain) mode: it accepts no clients, and leads only queues that no other node can take over"
         );
     }
 
@@ -396,15 +397,20 @@ impl Admin {
         counts.into_iter().map(row).collect()
     }
 
-    /// Where each shard's queues are, indexed by shard. A leader that this node cannot reach is omitted.
+    /// See [`places`].
     pub(crate) fn places(&self) -> Vec<Place> {
-        let mut places = self.node.shards().places();
-        let nodes = self.node.membership().nodes();
-        let is_down = |name: &String| nodes.iter().any(|node| node.name == *name && !node.is_running);
-        for place in &mut places {
-            place.online.retain(|name| !is_down(name));
-            place.leader.take_if(|name| is_down(name));
-        }
-        places
+        places(&self.node)
     }
+}
+
+/// Where each shard's queues are, indexed by shard. A leader that this node cannot reach is omitted.
+pub(crate) fn places(node: &Node) -> Vec<Place> {
+    let mut places = node.shards().places();
+    let nodes = node.membership().nodes();
+    let is_down = |name: &String| nodes.iter().any(|node| node.name == *name && !node.is_running);
+    for place in &mut places {
+        place.online.retain(|name| !is_down(name));
+        place.leader.take_if(|name| is_down(name));
+    }
+    places
 }

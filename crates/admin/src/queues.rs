@@ -7,15 +7,17 @@ use amqp::FieldTable;
 use inboxes::ShardSlot;
 use metadata::events::NODE_USER;
 use metadata::{VHOST_MAKER, connection_pid};
+use node::Node;
 use queue::{Counts, Figures, Op, QueueId, Reply, Retry, RetryOf, Token};
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxHashMap, FxHashSet};
 use serde_json::Value;
 use shards::Place;
 use stream::Status;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use topology::{BindingView, DestinationKind, Exchange, QueueKind, QueueRecord, values};
 
 use crate::health::{Availability, availability};
+use crate::nodes::places;
 use crate::{Admin, AdminError, Row, looks, row};
 
 /// The fields of [`Admin::queues`]. Those that this version has no value for are empty.
@@ -78,8 +80,10 @@ pub const BINDING_FIELDS: &[&str] =
 /// Fields for which the queue's shard is asked.
 const COUNTED: [&str; 5] = ["messages", "messages_ready", "messages_unacknowledged", "messages_delayed", "consumers"];
 
-/// How long a shard may take that did not answer with the others.
-const SHORT_PATIENCE: Duration = Duration::from_millis(300);
+/// The timeout for a shard that has missed a survey.
+const RETRY_TIMEOUT: Duration = Duration::from_millis(300);
+/// How often a request checks whether its shards can still respond.
+const AVAILABILITY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Fields for which all shards are asked at once.
 const SURVEYED: [&str; 15] = [
@@ -111,8 +115,17 @@ fn describe_retry(retry: Option<Retry>) -> String {
     format!("{kind} (min: {min_ms}ms, max: {max_ms}ms)")
 }
 
-fn can_respond(slot: ShardSlot, places: &[Place]) -> bool {
-    places.get(slot.index()).is_some_and(|place| availability(place).can_respond())
+/// Waits until some of these shards cannot respond, and returns them.
+async fn await_unavailable(node: &Node, slots: &FxHashSet<ShardSlot>) -> FxHashSet<ShardSlot> {
+    loop {
+        let places = places(node);
+        let can_respond = |slot: &ShardSlot| places.get(slot.index()).is_some_and(|it| availability(it).can_respond());
+        let unavailable: FxHashSet<ShardSlot> = slots.iter().copied().filter(|slot| !can_respond(slot)).collect();
+        if !unavailable.is_empty() {
+            return unavailable;
+        }
+        sleep(AVAILABILITY_POLL_INTERVAL).await;
+    }
 }
 
 /// Puts numbers in the place of those fields that are wanted.
@@ -166,19 +179,10 @@ impl Admin {
         if !fields.iter().any(|field| COUNTED.contains(field)) {
             return Ok(records.iter().map(|record| self.queue_row(record, None, fields, &places, &streams)).collect());
         }
-        // A queue without a quorum is listed with unknown counts.
-        let reachable: Vec<_> =
-            records.iter().filter(|record| can_respond(self.node.shards().slot(record), &places)).cloned().collect();
-        let mut counts = self.counts(&reachable).await?.into_iter();
-        let current = self.places();
-        let rows = records.iter().filter_map(|record| {
-            let counts = if can_respond(self.node.shards().slot(record), &places) {
-                Some(counts.next().flatten()?)
-            } else {
-                None
-            };
-            Some(self.queue_row(record, counts, fields, &current, &streams))
-        });
+        let (counts, places) = (self.available_counts(&records).await?, self.places());
+        let rows = records
+            .iter()
+            .filter_map(|record| Some(self.queue_row(record, *counts.get(&record.id)?, fields, &places, &streams)));
         Ok(rows.collect())
     }
 
@@ -209,27 +213,40 @@ impl Admin {
         records.iter().map(row).collect()
     }
 
-    /// Asks for the counts of queues that a survey missed, for example during a leader change. `None` means unknown. Deleted queues
-    /// are omitted.
-    pub(crate) async fn retry_counts(
+    /// Like [`Self::available_counts`], for queues that a survey missed, for example during a leader change. It waits only briefly.
+    pub(crate) async fn retry_counts(&mut self, missed: Vec<Arc<QueueRecord>>) -> FxHashMap<QueueId, Option<Counts>> {
+        match timeout(RETRY_TIMEOUT, self.available_counts(&missed)).await {
+            Ok(Ok(counts)) => counts,
+            _ => missed.iter().map(|record| (record.id, None)).collect(),
+        }
+    }
+
+    /// The counts of queues. They are `None` if the queue's shard has no quorum, or loses it meanwhile. Deleted queues are omitted.
+    pub(crate) async fn available_counts(
         &mut self,
-        mut missed: Vec<Arc<QueueRecord>>,
-    ) -> FxHashMap<QueueId, Option<Counts>> {
-        let mut all: FxHashMap<_, _> = missed.iter().map(|record| (record.id, None)).collect();
-        if missed.is_empty() {
-            return all;
+        records: &[Arc<QueueRecord>],
+    ) -> Result<FxHashMap<QueueId, Option<Counts>>, AdminError> {
+        let mut all: FxHashMap<_, _> = records.iter().map(|record| (record.id, None)).collect();
+        let (node, mut pending) = (Arc::clone(&self.node), records.to_vec());
+        while !pending.is_empty() {
+            let slots: FxHashSet<ShardSlot> = pending.iter().map(|record| node.shards().slot(record)).collect();
+            // This node notices a lost quorum only after a timeout.
+            let unavailable = tokio::select! {
+                biased;
+                unavailable = await_unavailable(&node, &slots) => unavailable,
+                counts = self.counts(&pending) => {
+                    for (record, counts) in pending.iter().zip(counts?) {
+                        match counts {
+                            Some(counts) => all.insert(record.id, Some(counts)),
+                            None => all.remove(&record.id),
+                        };
+                    }
+                    break;
+                }
+            };
+            pending.retain(|record| !unavailable.contains(&node.shards().slot(record)));
         }
-        let places = self.places();
-        missed.retain(|record| can_respond(self.node.shards().slot(record), &places));
-        if let Ok(Ok(counts)) = timeout(SHORT_PATIENCE, self.counts(&missed)).await {
-            for (record, counts) in missed.iter().zip(counts) {
-                match counts {
-                    Some(counts) => all.insert(record.id, Some(counts)),
-                    None => all.remove(&record.id),
-                };
-            }
-        }
-        all
+        Ok(all)
     }
 
     /// Whether there is a queue of this name.

@@ -435,6 +435,16 @@ fn queues_are_listed_while_most_replicas_of_a_shard_have_new_disks() {
 }
 
 #[test]
+fn a_listing_completes_if_a_shard_loses_its_majority_meanwhile() {
+    let mut outage = Outage::start("");
+    outage.cluster.start_missing();
+    Wire::open(outage.node()).has_ready(&outage.lost, 1);
+    let [first, second] = [0, 1].map(|at| outage.cluster.node(outage.killed[at]));
+    let list = || outage.node().ctl_ok(&["list_queues", "name", "messages"]);
+    assert!(first.freeze_while(|| second.freeze_while(list)).contains(&outage.working));
+}
+
+#[test]
 fn dead_letters_for_a_lost_shard_do_not_delay_others() {
     let mut outage = Outage::start("");
     let mut client = Wire::open(outage.node());
@@ -622,7 +632,11 @@ fn a_shard_is_recovered_while_a_node_receives_its_first_snapshot() {
     let mut cluster = start(5, FACTOR_3);
     await_placement(cluster.node(0), "abcde", 3);
     join_slow_standby(&mut cluster, "f");
-    let shard = shards(cluster.node(0)).swap_remove(0);
+    let mut shard = Value::Null;
+    eventually("the shard has a leader", || {
+        shard = shards(cluster.node(0)).swap_remove(0);
+        leader_of(&shard).is_some()
+    });
     let leader = leader_of(&shard).expect("the shard has a leader");
     let followers = names(&shard["voters"]).into_iter().map(number_of).filter(|node| *node != leader);
     followers.for_each(|node| cluster.kill(node));
@@ -786,7 +800,10 @@ fn majority_of(shard: &Value) -> [usize; 2] {
 
 #[test]
 fn restored_copies_of_former_replicas_elect_no_leader() {
-    let mut cluster = start(5, &format!("{FACTOR_3}cluster.full_restart_timeout = 500\n"));
+    let config = format!("{FACTOR_3}cluster.full_restart_timeout = 500\n");
+    // The ready timeout also covers the time in which no leader may be elected.
+    let mut cluster =
+        Cluster::start_many(&vec![config; 5], |setup| setup.ready_timeout = Some(2 * warrenmq_tests::PATIENCE));
     let former = majority_of(&await_placement(cluster.node(0), "abcde", 3)[0]);
     let others: Vec<usize> = (0..5).filter(|number| !former.contains(number)).collect();
     let (observer, name) = (others[0], |number: usize| &"abcde"[number..=number]);
@@ -844,13 +861,19 @@ fn concurrent_resets_keep_the_majority_of_a_shard_that_moves_slowly() {
     let remaining = cluster.node((0..5).find(|it| !leaving.contains(it)).expect("three nodes remain"));
     let body = "x".repeat(50_000);
     (0..30).for_each(|_| publish_to_all(remaining, QUEUES, &body));
-    std::thread::scope(|scope| {
-        for node in leaving.map(|number| cluster.node(number)) {
+    let nodes = leaving.map(|number| cluster.node(number));
+    let outputs = std::thread::scope(|scope| {
+        let resets = nodes.map(|node| {
             node.ctl_ok(&["stop_app"]);
             // The command can time out, or ask for a repetition.
-            scope.spawn(move || node.ctl(&["reset", "--timeout", "26"]));
-        }
+            scope.spawn(move || node.ctl(&["reset", "--timeout", "26"]))
+        });
+        resets.map(|reset| reset.join().expect("the command runs"))
     });
+    // Each node refuses if it finds the other one stopped. Both then stay stopped.
+    if outputs.iter().all(|it| String::from_utf8_lossy(&it.stderr).contains("nothing was changed")) {
+        nodes.into_iter().for_each(|node| _ = node.ctl_ok(&["start_app"]));
+    }
     publish_to_all(remaining, QUEUES, "after");
 }
 
