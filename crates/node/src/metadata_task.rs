@@ -97,6 +97,9 @@ pub(crate) struct ReplicatedMetadata {
     exchange_states: Arc<ExchangeStateTransfer>,
     inbox: Arc<Mailbox<MetadataInput>>,
     state: Replicated,
+    /// The current entry has removed a member. The groups learn that at the end of the entry, which can also add a replacement. They
+    /// would otherwise drop the member before its replacement has the data.
+    has_unpublished_removal: bool,
     next: u64,
     kept: VecDeque<Kept>,
     allowance: Arc<ChangeAllowance>,
@@ -194,6 +197,7 @@ impl ReplicatedMetadata {
             placement: PlacementState::default(),
             applied_early: Index(0),
             has_gaps: false,
+            has_unpublished_removal: false,
         }
     }
 
@@ -471,6 +475,9 @@ impl ReplicatedMetadata {
             batch.push(logged);
         }
         self.apply_batch(index, batch);
+        if self.has_unpublished_removal {
+            self.tell_nodes();
+        }
     }
 
     /// Applies one change or several consecutive declarations, and answers this node's requests.
@@ -545,7 +552,7 @@ impl ReplicatedMetadata {
                 ClusterOp::RemoveNode { member } => {
                     let found = self.state.nodes.remove(&member).is_some();
                     self.state.forgotten.insert(member);
-                    self.tell_nodes();
+                    self.has_unpublished_removal = true;
                     return Ok(if found { Applied::Changed } else { Applied::Unchanged });
                 }
                 ClusterOp::ReadmitNode { member, replacement } => {

@@ -120,7 +120,8 @@ impl ReplicatedMetadata {
             }
             changes.push(ClusterOp::AddNode { member, node });
         }
-        changes.into_iter().for_each(|change| self.conclude(change));
+        // The groups must learn of a removal and its replacement together.
+        self.in_one_entry(|task| changes.into_iter().for_each(|change| task.conclude(change)));
     }
 
     /// Whether a removed member has returned in place of its replacement, as it does after a start with a missing mount.
@@ -242,6 +243,7 @@ impl ReplicatedMetadata {
         if self.placement.is_stale {
             self.apply_placement();
         }
+        self.has_unpublished_removal = false;
         self.shards.membership().set_nodes(&self.state.nodes);
     }
 }

@@ -45,10 +45,13 @@ impl ReplicatedMetadata {
 
     /// Asks for changes that share one log entry.
     pub(super) fn keep_group(&mut self, group: Vec<(Change, ReplyTo)>) {
+        self.in_one_entry(|task| group.into_iter().for_each(|(change, reply_to)| task.keep(&change, Some(reply_to))));
+    }
+
+    /// Makes the changes that `request` asks for share one log entry.
+    pub(super) fn in_one_entry(&mut self, request: impl FnOnce(&mut Self)) {
         let (first, gathered) = (self.kept.len(), self.gathered.len());
-        for (change, reply_to) in group {
-            self.keep(&change, Some(reply_to));
-        }
+        request(self);
         if self.kept.len() > first + 1 {
             self.kept.range_mut(first + 1..).for_each(|kept| kept.continues_group = true);
             self.gathered.truncate(gathered);
