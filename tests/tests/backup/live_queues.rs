@@ -112,6 +112,28 @@ fn a_repeated_restore_decides_about_shovels_as_the_first_one() {
 }
 
 #[test]
+fn a_restore_names_a_queue_whose_dead_letters_waited_for_a_removed_exchange() {
+    let (source, target) = (Node::start(), Node::start());
+    let policy = r#"{"dead-letter-exchange": "amq.fanout", "dead-letter-strategy": "at-least-once", "overflow": "reject-publish"}"#;
+    let set_route = |node: &Node| node.ctl_ok(&["set_policy", "route", "^q$", policy]);
+    set_route(&source);
+    declare(&source, "q", table([("x-queue-type", text("quorum")), ("x-message-ttl", AMQPValue::LongInt(1))]));
+    fill(&source, "q", 0..3, 1000);
+    eventually("the messages expire", || source.ctl_ok(&["list_queues", "-s", "messages_dlx"]).trim() == "3");
+    source.ctl_ok(&["clear_policy", "route"]);
+    let path = back_up(&source);
+    let notes = succeeds(restore(&target, &path, &["--dry-run"]));
+    assert!(notes.contains("queue 'q' in vhost '/' no longer has a dead letter exchange"), "{notes}");
+
+    set_route(&target);
+    declare(&target, "dead", FieldTable::default());
+    Wire::open(&target).call(queue_bind("dead", "amq.fanout", ""));
+    let notes = succeeds(restore(&target, &path, &[]));
+    assert!(!notes.contains("no longer has"), "{notes}");
+    Wire::open(&target).has_ready("dead", 3);
+}
+
+#[test]
 fn removed_policies_and_limits_do_not_return_to_an_empty_queue() {
     let node = start(FieldTable::default());
     node.ctl_ok(&["set_policy", "short", "^q$", r#"{"max-length": 3}"#]);

@@ -112,8 +112,22 @@ impl Decisions<'_> {
                     "warning: {entry} can drop restored messages, because it has a lower TTL or limit, or another dead letter \
                      route, than in the backup; check its policies and arguments"
                 ));
+            } else if original.get(name).and(settings.get(name)).is_some_and(|new| self.lacks_route(entry, new)) {
+                self.report.notes.push(format!(
+                    "warning: {entry} no longer has a dead letter exchange, and drops its expired messages. To keep them, set a \
+                     policy with that exchange before the restore"
+                ));
             }
         }
+    }
+
+    /// Whether a queue had a dead letter exchange, and would now drop its restored messages when they expire. `--queue` and a merge
+    /// have their own warnings.
+    fn lacks_route(&self, entry: &QueueEntry, settings: &QueueSettings) -> bool {
+        let can_expire = !self.plan.without_ttl.contains(&entry.id) || settings.limits.message_ttl_ms.is_some();
+        let has_warning = self.plan.selects_queues || self.plan.if_exists == IfExists::Merge;
+        let has_lost_exchange = entry.dead_letters && settings.dead_letter_exchange.is_none();
+        has_lost_exchange && can_expire && !entry.live.is_empty() && !has_warning
     }
 
     /// Warns about each replaced queue that gets stricter settings than it has now, from its arguments or from a policy.
