@@ -44,9 +44,11 @@ impl QueueRecord {
 }
 
 impl Topology {
-    /// Sets the former route of a queue from a snapshot. It has no effect if the queue does not exist.
+    /// Sets the former route of a queue from a snapshot. It has no effect if the queue does not exist, or if the route does not fit
+    /// into AMQP short strings.
     pub fn restore_former_route(&mut self, name: &str, route: &DeadLetterRoute) {
-        if let Some(record) = self.find_queue(name) {
+        let is_valid = route.routing_key.iter().chain([&route.exchange]).all(|text| u8::try_from(text.len()).is_ok());
+        if let Some(record) = self.find_queue(name).filter(|_| is_valid) {
             let record = QueueRecord { former_route: Some(Arc::new(route.clone())), ..QueueRecord::clone(record) };
             self.replace_queue(&Arc::new(record));
         }
