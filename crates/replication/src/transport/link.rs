@@ -144,6 +144,11 @@ impl Link {
         self.outbox.lock().waiting()
     }
 
+    /// The bytes in the outbox that are not Raft traffic.
+    pub(crate) fn user_backlog(&self) -> usize {
+        self.outbox.lock().waiting_in(Class::User)
+    }
+
     /// Whether entries fill half of their share of the outbox.
     pub(crate) fn is_congested(&self) -> bool {
         self.outbox.lock().waiting_in(Class::Append) >= MAX_APPEND_BYTES / 2
