@@ -262,8 +262,10 @@ fn a_replaced_member_that_is_not_readmitted_is_not_ready() {
     drop(mistaken);
     cluster.rename(2, "c");
     cluster.start_one(2);
-    let (_, reason) = cluster.node(2).ctl_fails(&["check_readiness"]);
-    assert!(reason.contains("removed or replaced"), "{reason}");
+    // The check must never pass. During an election, it gives another reason.
+    eventually("the node reports its removal", || {
+        cluster.node(2).ctl_fails(&["check_readiness"]).1.contains("removed or replaced")
+    });
 }
 
 #[test]

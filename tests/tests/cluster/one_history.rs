@@ -235,6 +235,7 @@ fn a_handover_keeps_its_backup_for_dead_letters_on_a_removed_route() {
     c.ctl_ok(&["set_policy", "short", "^q", policy]);
     client.has_ready("q", 0);
     c.ctl_ok(&["clear_policy", "short"]);
+    drop(client);
     let _returned = [&a, &b].map(|node| Starting::begin(node.setup().clone())).map(Starting::end);
     eventually("the handover is complete", || c.log().contains("handed over the definitions and messages"));
     assert!(c.data_dir().join("before-reset-1/not-handed-over.wmqbackup").exists(), "{}", c.log());

@@ -137,10 +137,10 @@ fn a_queue_does_not_expire_while_its_node_waits_for_clients_to_close() {
     let mut busy = Wire::open(&node);
     busy.call(queue_declare("q").with(|m| m.durable = true));
     busy.call(consume("q", "worker"));
-    busy.call(queue_declare("q-polled").with(|m| m.durable = true));
     node.ctl_ok(&["set_policy", "unused", "^q", r#"{"expires":4000}"#]);
     busy.publish("", "q", "kept");
     busy.delivery();
+    busy.call(queue_declare("q-polled").with(|m| m.durable = true));
     // The client does not answer the close, so the stop takes five seconds.
     ["stop_app", "start_app"].into_iter().for_each(|command| _ = node.ctl_ok(&[command]));
     let mut client = Wire::open(&node);
