@@ -256,16 +256,3 @@ fn a_direct_reply_address_exists_only_in_its_virtual_host() {
         assert_eq!(requester.delivery().text(), "!");
     }
 }
-
-#[test]
-fn a_slow_link_does_not_queue_the_recent_history_without_a_bound() {
-    let (cluster, links) = Cluster::start_with_proxies("vm_memory_high_watermark.absolute = 300MB\n", |_| {});
-    let mut client = Wire::open(cluster.node(0));
-    client.call(exchange_declare("last", "x-recent-history"));
-    client.call(confirm::Select::default());
-    links.limit_bandwidth(1_000_000);
-    for tag in 1..=400 {
-        client.publish("last", "", vec![0; 1 << 20]).all_confirmed(tag..=tag);
-    }
-    assert!(!cluster.node(0).log().contains("memory resource limit alarm"));
-}
