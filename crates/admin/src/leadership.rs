@@ -20,8 +20,8 @@ const SAMPLE_TIME: Duration = Duration::from_secs(1);
 const SIGNIFICANT_MESSAGES: u64 = 100;
 /// The load that all queues of the cluster contribute together, and likewise all published messages.
 const LOAD_UNITS: u64 = 1 << 30;
-/// How long a command waits for the transfers. A node must have been healthy for five seconds before it receives leadership.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a command waits for the transfers. After one slow write, a node receives no leadership for 15 seconds.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(20);
 /// The first transfer records the leaders of all shards. A concurrent one does the same, so each repeats its own choice after this delay.
 const CONCURRENT_CHOICE_DELAY: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
