@@ -149,7 +149,7 @@ fn a_node_returns_only_through_a_snapshot_from_after_its_removal() {
 }
 
 #[test]
-fn only_the_snapshot_of_a_standby_is_abandoned_for_compaction() {
+fn a_snapshot_is_abandoned_for_compaction_unless_a_majority_needs_its_receiver() {
     let mut cluster = Cluster::new();
     cluster.close_and_reopen();
     cluster.is_disk_full = true;
@@ -157,11 +157,12 @@ fn only_the_snapshot_of_a_standby_is_abandoned_for_compaction() {
     cluster.run();
     let leader = &mut cluster.nodes[0];
     let offered = leader.transfers.offers[&GROUP].snapshot.index;
-    leader.abandon_standby_snapshot(GROUP, offered.next());
-    leader.set_standbys([member(2)].into());
-    leader.abandon_standby_snapshot(GROUP, offered);
+    leader.abandon_outdated_snapshot(GROUP, offered);
+    leader.link_down(member(1), false, cluster.now);
+    leader.abandon_outdated_snapshot(GROUP, offered.next());
     assert!(!leader.transfers.offers.is_empty());
-    leader.abandon_standby_snapshot(GROUP, offered.next());
+    leader.link_up(member(1), cluster.now);
+    leader.abandon_outdated_snapshot(GROUP, offered.next());
     assert!(leader.transfers.offers.is_empty());
 }
 

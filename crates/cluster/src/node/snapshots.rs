@@ -79,12 +79,15 @@ impl Node {
         receivers.into_iter().for_each(|to| self.abort_sending(group, to));
     }
 
-    /// Abandons the snapshot on offer if only standbys receive it, and it keeps the log from being compacted up to `up_to`.
-    pub fn abandon_standby_snapshot(&mut self, group: GroupId, up_to: Index) {
+    /// Abandons the snapshot on offer if it keeps the log from being compacted up to `up_to`, and the group has a majority without
+    /// its receivers. A transfer to a frozen disk or over a slow link could otherwise fill this node's disk.
+    pub fn abandon_outdated_snapshot(&mut self, group: GroupId, up_to: Index) {
         let Some(snapshot) = self.transfers.offers.get(&group).map(|offer| offer.snapshot) else { return };
         let sending = self.transfers.sending.keys().filter(|(of, _)| *of == group);
         let receivers: Vec<MemberId> = sending.map(|(_, to)| *to).collect();
-        if snapshot.index < up_to && !receivers.is_empty() && receivers.iter().all(|to| self.standbys.contains(to)) {
+        let is_other = |voter| voter == self.me || self.peers.is_up(voter) && !receivers.contains(&voter);
+        let has_majority = self.groups.get(&group).is_some_and(|it| it.lock().configuration().quorum(is_other));
+        if snapshot.index < up_to && !receivers.is_empty() && has_majority {
             self.abandon_snapshot(group, snapshot);
         }
     }

@@ -72,7 +72,7 @@ impl GroupHandle {
             return;
         }
         if self.groups.log.must_free_dead_space() {
-            self.groups.with_node(|node, _| node.abandon_standby_snapshot(self.id, up_to));
+            self.groups.with_node(|node, _| node.abandon_outdated_snapshot(self.id, up_to));
         }
         self.groups.with_node(|node, now| node.compact(self.id, up_to, now));
     }
