@@ -98,6 +98,8 @@ impl Broker {
         };
         // A removal that is committed cannot be undone, and would take effect whenever enough nodes return.
         if !durable::is_leaving(&self.settings().data_dir) {
+            // This node has just started, and may not have evaluated the alarms of its peers.
+            self.node.alarms().check();
             let deadline = tokio::time::Instant::now() + CONNECT_TIMEOUT;
             while let Some(reason) = self.obstacle_to_leaving() {
                 if tokio::time::Instant::now() >= deadline {
@@ -131,12 +133,13 @@ impl Broker {
     fn keeps_majority_of_shard(&self) -> bool {
         let (peers, membership) = (self.node.peers(), self.node.membership());
         let (members, connected) = (peers.members(), peers.connected());
+        let writable = self.node.groups().writable_peers();
         let mut available = self.node.groups().ids().filter(|group| membership.has_quorum(*group));
         (members.len() > 1 || connected.iter().any(|other| !members.contains(other)))
             && available.any(|group| {
                 let configuration = membership.configuration(group);
                 configuration.contains(peers.me())
-                    && !configuration.quorum(|voter| members.contains(&voter) && connected.contains(&voter))
+                    && !configuration.quorum(|voter| members.contains(&voter) && writable.contains(&voter))
             })
     }
 
@@ -164,15 +167,15 @@ impl Broker {
         } else {
             Some(
                 "the other running nodes would not be a majority without this one, so nothing was changed. Run start_app, and \
-                 start the nodes that are down or remove them with forget_cluster_node",
+                 start the nodes that are down or remove them with forget_cluster_node. A node with a frozen disk counts as down",
             )
         }
     }
 
-    /// Whether most of the other voters are connected, in every Raft group of this node.
+    /// Whether most of the other voters are connected and have no frozen disk, in every Raft group of this node.
     fn has_majority_without_this_node(&self) -> bool {
         let peers = self.node.peers();
-        let connected = peers.connected();
+        let connected = self.node.groups().writable_peers();
         let groups = self.node.groups().ids();
         self.is_last_member()
             || groups.filter_map(|group| self.node.groups().view(group)).all(|view| {

@@ -419,6 +419,100 @@ mod tests {
         assert!(tested > 1, "only {tested} seeds have five nodes");
     }
 
+    /// Calls `test` with the seed, the world and the leader of group 0 of several balanced three-node clusters.
+    fn for_three_nodes(test: impl Fn(u64, &mut World, usize)) {
+        let mut tested = 0;
+        for seed in 0..30 {
+            let Some((mut world, _)) = calm(seed).filter(|(world, _)| world.hosts.len() == 3) else { continue };
+            world.run(world.now + Duration::from_secs(5), |_| false);
+            let leader = (0..3).find(|host| leads(&world, *host)).expect("the cluster is calm");
+            test(seed, &mut world, leader);
+            tested += 1;
+        }
+        assert!(tested > 1, "only {tested} seeds have three nodes");
+    }
+
+    #[test]
+    fn a_slow_leader_stays_if_a_successor_would_need_its_vote() {
+        for_three_nodes(|seed, world, leader| {
+            let (absent, term) = ((leader + 1) % 3, term_of_lead(world, leader));
+            for other in (0..3).filter(|other| *other != absent) {
+                world.blocked.extend([(absent, other), (other, absent)]);
+                world.cut(absent, other, false);
+            }
+            let end = world.now + ELECTION_TIMEOUT * 8;
+            world.hosts[leader].stalled_until = end;
+            world.new_batch(leader);
+            assert!(!world.run(end, |world| term_of_lead(world, leader) != term), "seed {seed}: {}", describe(world));
+        });
+    }
+
+    #[test]
+    fn a_slow_leader_yields_to_a_leaving_voter_only_if_its_disk_is_frozen() {
+        for_three_nodes(|seed, world, leader| {
+            let (slow, term, start) = ((leader + 1) % 3, term_of_lead(world, leader), world.now);
+            // The learner never connects, so the change that removes the third voter cannot complete.
+            let learner = cluster::MemberId::from_raw(u64::MAX >> 8).expect("it is not 0");
+            let voters = vec![world.hosts[leader].member, world.hosts[slow].member, learner];
+            world.hosts[slow].stalled_until = start + Duration::from_secs(30);
+            world.new_batch(leader);
+            world.run(start + Duration::from_secs(2), |_| false);
+            let life = world.hosts[leader].life;
+            world.with(leader, life, |process, _| process.node.set_members(GroupId(0), voters, Vec::new()));
+            world.hosts[leader].stalled_until = start + Duration::from_secs(30);
+            world.new_batch(leader);
+            let has_yielded = |world: &World| term_of_lead(world, leader) != term;
+            assert!(!world.run(world.now + ELECTION_TIMEOUT * 7, has_yielded), "seed {seed}: {}", describe(world));
+            assert!(world.run(start + Duration::from_secs(20), has_yielded), "seed {seed}: {}", describe(world));
+        });
+    }
+
+    #[test]
+    fn a_slow_leader_stays_if_no_other_node_reaches_all_members() {
+        for_three_nodes(|seed, world, leader| {
+            let (one, other, term) = ((leader + 1) % 3, (leader + 2) % 3, term_of_lead(world, leader));
+            world.blocked.extend([(one, other), (other, one)]);
+            world.cut(one, other, false);
+            world.run(world.now + ELECTION_TIMEOUT * 3, |_| false);
+            let end = world.now + ELECTION_TIMEOUT * 8;
+            world.hosts[leader].stalled_until = end;
+            world.new_batch(0);
+            assert!(!world.run(end, |world| term_of_lead(world, leader) != term), "seed {seed}: {}", describe(world));
+        });
+    }
+
+    #[test]
+    fn a_leader_with_a_frozen_disk_yields_to_a_drained_voter() {
+        for_three_nodes(|seed, world, leader| {
+            for other in (0..3).filter(|other| *other != leader) {
+                world.with(other, world.hosts[other].life, |process, _| process.node.drain());
+            }
+            world.run(world.now + Duration::from_secs(2), |_| false);
+            let end = world.now + Duration::from_secs(20);
+            world.hosts[leader].stalled_until = end;
+            world.new_batch(0);
+            let is_replaced = |world: &World| (0..3).any(|host| host != leader && leads(world, host));
+            assert!(world.run(end, is_replaced), "seed {seed}: {}", describe(world));
+        });
+    }
+
+    #[test]
+    fn a_leader_steps_down_if_its_disk_freezes_during_its_election() {
+        for_three_nodes(|seed, world, leader| {
+            let (next, end) = ((leader + 1) % 3, world.now + Duration::from_secs(30));
+            let (member, life) = (world.hosts[next].member, world.hosts[leader].life);
+            world.hosts[next].crawl = Duration::from_millis(50);
+            world.with(leader, life, |process, _| process.node.set_preferred_leader(GroupId(0), member));
+            while view(&world.hosts[next], GroupId(0)).is_none_or(|view| view.leader != Some(member)) {
+                assert!(world.now < end, "seed {seed}: {}", describe(world));
+                world.run(world.now + Duration::from_millis(1), |_| false);
+            }
+            world.hosts[next].stalled_until = end;
+            let is_replaced = |world: &World| (0..3).any(|host| host != next && leads(world, host));
+            assert!(world.run(end, is_replaced), "seed {seed}: {}", describe(world));
+        });
+    }
+
     /// A leader hands over, and hears nothing more: neither that it worked, nor that it did not.
     #[test]
     fn a_leader_that_hands_over_delivers_no_more() {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use amq_protocol::protocol::{BasicProperties, confirm};
 use tempfile::TempDir;
+use warrenmq_tests::bytes::Options;
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::load::Books;
 use warrenmq_tests::methods::{channel_close, consume, publish, qos, queue_declare};
@@ -196,6 +197,54 @@ fn a_node_whose_disk_hangs_answers_clients_after_it_is_offered_a_snapshot() {
     fs::remove_file(&hanging).expect("the test's own file");
     cluster.is_whole();
     own.has_ready("load", 100);
+}
+
+#[test]
+fn a_snapshot_for_a_frozen_disk_does_not_keep_the_leader_from_freeing_space() {
+    let Some((cluster, _directory, hanging)) = configured_with_bad_disk(CONFIG, "PF_HANG_SYNC") else { return };
+    // The client gets no `connection.blocked`.
+    let mut client = Wire::open_with(cluster.node(1), &Options { capabilities: &[], ..Options::default() });
+    client.call(queue_declare("load").with(|m| m.durable = true));
+    client.call(confirm::Select::default());
+    cluster.is_whole();
+    fs::write(&hanging, "").expect("the test's own file");
+    let healthy = [1, 2].map(|number| cluster.node(number));
+    // The first compaction starts a snapshot transfer, which cannot end.
+    for round in 0..2 {
+        for tag in round * 60 + 1..=(round + 1) * 60 {
+            client.publish("", "load", "x".repeat(500_000)).all_confirmed(tag..=tag);
+            assert!(client.take_text("load").is_some());
+        }
+        for node in healthy {
+            node.ctl_ok(&["set_disk_free_limit", "1000000GB"]);
+            let files = || fs::read_dir(node.data_dir().join("log")).expect("the log exists").flatten();
+            eventually("the consumed messages are freed", || {
+                files().filter_map(|file| Some(file.metadata().ok()?.len())).sum::<u64>() < 15 << 20
+            });
+            node.ctl_ok(&["set_disk_free_limit", "50MB"]);
+        }
+    }
+    fs::remove_file(&hanging).expect("the test's own file");
+    cluster.is_whole();
+}
+
+#[test]
+fn a_reset_does_not_leave_a_majority_that_needs_a_frozen_disk() {
+    let Some((cluster, _directory, hanging)) = with_bad_disk("PF_HANG_SYNC") else { return };
+    let mut client = Wire::open(cluster.node(1));
+    client.call(queue_declare("q").with(|m| m.durable = true));
+    cluster.is_whole();
+    fs::write(&hanging, "").expect("the test's own file");
+    publish_to(&mut client, &["q"], 1);
+    eventually("the alarm is known", || cluster.node(1).ctl_ok(&["cluster_status"]).contains("frozen disk"));
+    eventually("it leads nothing", || cluster.status(1).contains("a: leads 0 durable shards"));
+    let leaving = cluster.node(2);
+    leaving.ctl_ok(&["stop_app"]);
+    let (_, refusal) = leaving.ctl_fails(&["reset", "--timeout", "20"]);
+    assert!(refusal.contains("nothing was changed"), "{refusal}");
+    leaving.ctl_ok(&["start_app"]);
+    publish_to(&mut Wire::open(cluster.node(1)), &["q"], 1);
+    fs::remove_file(&hanging).expect("the test's own file");
 }
 
 #[test]

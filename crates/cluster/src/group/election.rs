@@ -388,6 +388,13 @@ impl Group {
         true
     }
 
+    /// Makes this leader a follower, without a successor.
+    pub(crate) fn step_down(&mut self) {
+        let term = self.term();
+        self.raft.raft.become_follower(term, INVALID_ID);
+        self.after_raft();
+    }
+
     pub(crate) fn is_transferring(&self) -> bool {
         self.transferring
     }

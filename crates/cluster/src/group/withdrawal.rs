@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use super::{Group, GroupStart, writes::Writes};
 use crate::{error::ClusterError, member::MemberId};
-use raft::INVALID_ID;
 use storage::{Admission, Index};
 
 /// A sole member keeps fewer refused bytes than this, because they fit into the log's reserve.
@@ -49,9 +48,7 @@ impl Group {
         tracing::warn!(group = %self.id, "the write-ahead logs of a majority are full; stepping down to discard uncommitted entries");
         let abstains_for = FOLLOWER_RETRY_TIMEOUT + self.config.election_timeout() * ABSTAINED_ELECTION_TIMEOUTS;
         self.stall = Stall { awaited: None, abstains_until: Some(now + abstains_for) };
-        let term = self.term();
-        self.raft.raft.become_follower(term, INVALID_ID);
-        self.after_raft();
+        self.step_down();
     }
 
     /// Returns the member without the writes that the log has refused, or `None` if it must keep retrying them.

@@ -27,15 +27,17 @@ const STATUSES: u32 = 4;
 /// A node with a lower reach than a peer transfers leadership after this many status intervals. Nodes notice a failure or a return at
 /// slightly different times.
 const OUTREACHED_AFTER: u32 = 3;
+/// A disk counts as frozen when a write is overdue by this many election timeouts.
+const FROZEN_AFTER: u32 = 10;
 
 impl Node {
-    /// This node is about to stop: others take over what it leads. Call until [`Node::is_drained`], with turns in between.
+    /// Starts to transfer all leaderships, because this node is about to stop. Run turns until [`Node::is_drained`].
     pub fn drain(&mut self) {
         self.draining = true;
         self.announce();
     }
 
-    /// This node does not stop after all.
+    /// Ends a drain.
     pub fn revive(&mut self) {
         self.draining = false;
         self.announce();
@@ -61,16 +63,16 @@ impl Node {
         if member == self.me { self.draining } else { self.peers.is_draining(member) }
     }
 
-    /// This node leads nothing that another could, nor is about to: while a group elects its leader, that may be this one.
+    /// Whether this node leads no group that another could take over. A pending election counts too, because this node could win it.
     pub fn is_drained(&self) -> bool {
         let can_vote = |member| member == self.me || self.peers.is_good(member) || self.is_only_slow(member);
         !self.groups.values().map(Mutex::lock).any(|group| match group.leader() {
-            Some(_) => group.is_leader() && self.transferee(&group).is_some(),
+            Some(_) => group.is_leader() && self.transferee(&group, |_| true).is_some(),
             None => group.configuration().quorum(can_vote),
         })
     }
 
-    /// The disk of this node stalls, or is full.
+    /// Whether this node's disk is stalled or full.
     pub fn is_stalled(&self) -> bool {
         self.stalled_at.is_some()
     }
@@ -93,9 +95,14 @@ impl Node {
         self.peers.is_good(peer) && !self.clock_outliers.contains(&peer)
     }
 
-    /// Records that a peer's log is full, or that its disk is frozen. Call it periodically while that lasts.
-    pub fn note_blocked_peer(&mut self, now: Duration) {
-        self.blocked_peer_at = Some(now);
+    /// Records that a peer's log is full, or that it is among those with a `frozen` disk. Call it periodically while that lasts.
+    pub fn note_blocked_peer(&mut self, frozen: BTreeSet<MemberId>, now: Duration) {
+        (self.blocked_peer_at, self.frozen_peers) = (Some(now), frozen);
+    }
+
+    /// Whether a peer has reported a frozen disk. It still answers heartbeats, but no majority can rely on it.
+    pub fn has_frozen_disk(&self, peer: MemberId) -> bool {
+        self.frozen_peers.contains(&peer)
     }
 
     /// Whether a peer could lead, except that its disk is slow. A blocked peer reports a stall too, and could not store its vote.
@@ -105,18 +112,17 @@ impl Node {
 
     pub(super) fn watch_disk(&mut self, now: Duration) {
         self.blocked_peer_at.take_if(|at| now.saturating_sub(*at) > self.config.recovered_after);
-        let limit = self.config.stall_after;
-        let stalls =
-            self.groups.values().map(Mutex::lock).any(|group| group.is_blocked() || group.write_late_by(now) > limit);
-        if stalls {
+        if self.blocked_peer_at.is_none() {
+            self.frozen_peers.clear();
+        }
+        let (mut is_full, mut late_by) = (false, Duration::ZERO);
+        for group in self.groups.values_mut().map(Mutex::get_mut) {
+            is_full |= group.is_blocked();
+            late_by = late_by.max(group.write_late_by(now));
+        }
+        self.is_frozen = !is_full && late_by >= self.config.election_timeout() * FROZEN_AFTER;
+        if is_full || late_by > self.config.stall_after {
             if self.stalled_at.is_none() {
-                let late_by = self
-                    .groups
-                    .values()
-                    .map(Mutex::lock)
-                    .map(|group| group.write_late_by(now))
-                    .max()
-                    .unwrap_or_default();
                 tracing::warn!(
                     write_delay = ?late_by, "disk is slow; transferring leadership to nodes with faster disks, if there are any"
                 );
@@ -128,7 +134,7 @@ impl Node {
         }
     }
 
-    /// The nodes whose disks stall, or are full, as far as is known here.
+    /// The nodes whose disks are known to be stalled or full.
     pub fn stalled(&self) -> Vec<MemberId> {
         self.peers.stalled().chain(self.is_stalled().then_some(self.me)).collect()
     }
@@ -170,15 +176,43 @@ impl Node {
         self.peers.send_status(self.status(), false, &mut self.outputs.sends);
     }
 
-    fn transferee(&self, group: &Group) -> Option<MemberId> {
+    /// The successor, among the `candidates`, in a group that this node should no longer lead.
+    fn transferee(&self, group: &Group, candidates: impl Fn(MemberId) -> bool) -> Option<MemberId> {
+        let choose = |is_eligible: &dyn Fn(MemberId) -> bool| group.transferee(|it| candidates(it) && is_eligible(it));
         // A node that stops or cannot write prefers a peer with a wrong system clock to an election.
         let must_leave = self.draining || self.stalled_at.is_some();
-        let any = || group.transferee(|member| must_leave && self.peers.is_good(member));
         // A peer with a lower reach may be starting or catching up.
-        let best = group.transferee(|member| self.may_lead(member) && self.has_equal_reach(member));
-        // A leader with a slow disk is better than one that stops.
-        let slow = || group.transferee(|member| self.draining && self.is_only_slow(member));
-        best.or_else(|| group.transferee(|member| self.may_lead(member))).or_else(any).or_else(slow)
+        choose(&|member| self.may_lead(member) && self.has_equal_reach(member))
+            .or_else(|| choose(&|member| self.may_lead(member)))
+            .or_else(|| choose(&|member| must_leave && self.peers.is_good(member)))
+            // A leader with a slow disk is better than one that stops.
+            .or_else(|| choose(&|member| self.draining && self.is_only_slow(member)))
+    }
+
+    /// The successor of a leader whose disk is slow, but still completes its writes.
+    fn faster_leader(&self, group: &Group) -> Option<MemberId> {
+        // If every majority includes the slow disk, a transfer only adds a slow election.
+        let is_dispensable = group.configuration().quorum(|voter| voter != self.me && self.peers.is_reachable(voter));
+        // A leaving voter would hand the group back. A node with a lower reach could not serve all clients.
+        self.transferee(group, |member| is_dispensable && !group.is_leaving(member) && self.has_equal_reach(member))
+    }
+
+    /// Whether a peer could store a vote, even if it drains or its disk is slow.
+    fn can_write(&self, peer: MemberId) -> bool {
+        self.peers.has_fast_disk(peer) || self.is_only_slow(peer)
+    }
+
+    /// Steps down in the groups that have elected this node, and wait for its frozen disk to store the first entry. Such a leader cannot
+    /// transfer leadership, and its heartbeats would prevent an election.
+    fn resign_pending_leaderships(&mut self) {
+        let is_stuck = |group: &Group| {
+            group.is_leader() && !group.is_leading() && group.configuration().quorum(|voter| self.can_write(voter))
+        };
+        let stuck = self.groups.iter().filter(|(_, group)| is_stuck(&group.lock()));
+        for id in Vec::from_iter(stuck.map(|(id, _)| *id)) {
+            tracing::warn!(group = %id, "the disk has not completed this leader's first write; stepping down");
+            self.with_group(id, |group, _| group.step_down());
+        }
     }
 
     /// Whether a peer's reach is at least that of this node. A release that reports no reach is assumed to reach all members.
@@ -187,7 +221,11 @@ impl Node {
     }
 
     pub(super) fn balance(&mut self, now: Duration) {
-        let unfit = self.draining || self.stalled_at.is_some() || self.clock_outliers.contains(&self.me);
+        if self.is_frozen {
+            self.resign_pending_leaderships();
+        }
+        let must_leave = self.draining || self.clock_outliers.contains(&self.me);
+        let unfit = must_leave || self.stalled_at.is_some();
         let delay = self.config.election_timeout() / STATUSES * OUTREACHED_AFTER;
         let is_outreached = self.outreached_since.is_some_and(|since| now.saturating_sub(since) >= delay);
         let mut moves: Vec<(GroupId, MemberId)> = Vec::new();
@@ -203,7 +241,12 @@ impl Node {
             };
             let further = || group.transferee(reaches_more);
             let to = match unfit {
-                true => self.transferee(&group),
+                // A leader that is slow or drains is better than one with a frozen disk.
+                true if self.is_frozen => {
+                    self.transferee(&group, |_| true).or_else(|| group.transferee(|member| self.can_write(member)))
+                }
+                true if must_leave || is_outreached || group.is_blocked() => self.transferee(&group, |_| true),
+                true => self.faster_leader(&group),
                 false => further().filter(|_| is_outreached).or_else(|| self.better_leader(&group, now)),
             };
             moves.extend(to.map(|to| (*id, to)));
@@ -229,7 +272,7 @@ impl Node {
         let preferred = group.preferred_leader(is_good).filter(|it| !group.is_leaving(*it))?;
         let long_enough = self.peers.good_for(preferred, now) >= self.config.balance_after;
         // An election that needs the vote of a slow disk can interrupt the group for many timeouts.
-        let is_quick = || group.configuration().quorum(|voter| voter == self.me || self.peers.is_good(voter));
+        let is_quick = || group.configuration().quorum(|voter| voter == self.me || self.peers.has_fast_disk(voter));
         (preferred != self.me && long_enough && is_quick() && group.can_take_over(preferred)).then_some(preferred)
     }
 }

@@ -114,7 +114,9 @@ pub struct Node {
     groups: BTreeMap<GroupId, Mutex<Group>>,
     /// The outputs of single-group turns that need a turn of the whole node.
     deferred: Deferred,
+    /// The connection state and the latest status of each other node.
     peers: Peers,
+    /// Selects the followers that receive entries first.
     response_times: ResponseTimes,
     /// The snapshot transfers in progress.
     transfers: Transfers,
@@ -133,6 +135,10 @@ pub struct Node {
     stalled_at: Option<Duration>,
     /// The last call of [`Node::note_blocked_peer`]. `None` after the peer has recovered.
     blocked_peer_at: Option<Duration>,
+    /// The peers with a frozen disk, as of `blocked_peer_at`.
+    frozen_peers: BTreeSet<MemberId>,
+    /// A write is so overdue that it may never complete.
+    is_frozen: bool,
     /// See [`Node::set_clock_outliers`].
     clock_outliers: BTreeSet<MemberId>,
     /// See [`Node::set_standbys`].
@@ -184,6 +190,8 @@ impl Node {
             avoids_leadership: false,
             stalled_at: None,
             blocked_peer_at: None,
+            frozen_peers: BTreeSet::new(),
+            is_frozen: false,
             clock_outliers: BTreeSet::new(),
             standbys: BTreeSet::new(),
             lost: BTreeSet::new(),
@@ -421,8 +429,10 @@ impl Node {
             self.poll_transfers(now);
             self.watch_disk(now);
             self.watch_peers(now);
+            let can_commit =
+                |member| member == self.me || self.peers.is_reachable(member) && !self.frozen_peers.contains(&member);
             for group in self.groups.values_mut() {
-                group.get_mut().reconcile(|member| member == self.me || self.peers.is_reachable(member), &self.lost);
+                group.get_mut().reconcile(can_commit, &self.lost);
             }
             self.balance(now);
         }

@@ -13,12 +13,12 @@ use crate::{
 
 #[derive(Debug, Default)]
 struct Peer {
-    /// There is a link.
+    /// The peer is connected.
     up: bool,
     status: NodeStatus,
-    /// It has a link and a good status since then.
+    /// Since when it has been connected with a good status.
     good_since: Duration,
-    /// When it said something last.
+    /// When its last message arrived.
     heard_at: Mutex<Duration>,
     /// Nothing has arrived from it for an election timeout.
     is_silent: bool,
@@ -27,14 +27,14 @@ struct Peer {
     batches: Batches,
 }
 
-/// What a peer gets in a turn.
+/// The Raft messages for a peer in the current turn, by traffic class.
 #[derive(Debug, Default)]
 struct Batches {
     control: Option<RaftBatch>,
     append: Option<RaftBatch>,
 }
 
-/// All of them that ever had a link.
+/// Every peer that has been connected.
 #[derive(Debug, Default)]
 pub(super) struct Peers(BTreeMap<MemberId, Peer>);
 
@@ -61,9 +61,14 @@ impl Peers {
         }
     }
 
-    /// May lead.
+    /// Whether a peer is connected, and neither drains nor has a stalled disk.
     pub(super) fn is_good(&self, peer: MemberId) -> bool {
         self.0.get(&peer).is_some_and(|peer| peer.up && peer.status.is_good())
+    }
+
+    /// Whether a peer is connected, and reports no stalled disk.
+    pub(super) fn has_fast_disk(&self, peer: MemberId) -> bool {
+        self.0.get(&peer).is_some_and(|peer| peer.up && !peer.status.stalled)
     }
 
     /// Restarts the time for which a peer has been able to lead.
@@ -73,7 +78,7 @@ impl Peers {
         }
     }
 
-    /// It has said something.
+    /// Records the arrival of a message.
     pub(super) fn heard(&self, peer: MemberId, now: Duration) {
         if let Some(peer) = self.0.get(&peer) {
             *peer.heard_at.lock() = now;
@@ -109,12 +114,12 @@ impl Peers {
         }
     }
 
-    /// How many members it hears; 0 if it does not say.
+    /// The reach that a peer has reported, or 0 if it is unknown.
     pub(super) fn reach(&self, peer: MemberId) -> u8 {
         self.0.get(&peer).filter(|peer| peer.up).map_or(0, |peer| peer.status.reach)
     }
 
-    /// Disks that stall.
+    /// The connected peers that report a stalled disk.
     pub(super) fn stalled(&self) -> impl Iterator<Item = MemberId> {
         self.0.iter().filter(|(_, peer)| peer.up && peer.status.stalled).map(|(member, _)| *member)
     }
@@ -123,24 +128,24 @@ impl Peers {
         self.0.get(&peer).is_some_and(|peer| peer.up && peer.status.draining)
     }
 
-    /// For how long it could have led.
+    /// How long a peer has been able to lead.
     pub(super) fn good_for(&self, peer: MemberId, now: Duration) -> Duration {
         self.0.get(&peer).map_or(Duration::ZERO, |peer| now.saturating_sub(peer.good_since))
     }
 
-    /// Adds a raft message to what its receiver gets in this turn. Without a link it is lost, which raft expects.
+    /// Adds a Raft message to its receiver's batch. Without a connection it is dropped, which Raft tolerates.
     pub(super) fn add(&mut self, group: GroupId, message: &Message, sends: &mut Vec<(MemberId, Outgoing)>) {
         let Some(to) = MemberId::from_raw(message.to) else { return };
         let Some(peer) = self.0.get_mut(&to).filter(|peer| peer.up) else { return };
         peer.batches.add(to, group, message, sends);
     }
 
-    /// Ends the turn: a message per peer and class.
+    /// Ends the turn, and emits one message per peer and traffic class.
     pub(super) fn flush(&mut self, sends: &mut Vec<(MemberId, Outgoing)>) {
         self.0.iter_mut().for_each(|(member, peer)| peer.batches.flush(*member, sends));
     }
 
-    /// Both at once, for the turn of a single group.
+    /// Batches and emits the messages of a single group's turn.
     pub(super) fn encode(&self, group: GroupId, messages: &[Message]) -> Vec<(MemberId, Outgoing)> {
         let mut sends = Vec::new();
         for (&to, _) in self.0.iter().filter(|(_, peer)| peer.up) {

@@ -53,9 +53,18 @@ impl Groups {
         self.with_node(|node, now| shards.iter().for_each(|id| node.step_down_if_stalled(*id, &full, &connected, now)));
     }
 
-    /// See [`cluster::Node::note_blocked_peer`].
-    pub fn note_blocked_peer(&self) {
-        self.with_node(|node, now| node.note_blocked_peer(now));
+    /// See [`cluster::Node::note_blocked_peer`]. `frozen_alarm` is the bit by which a peer reports a frozen disk.
+    pub fn note_blocked_peer(&self, frozen_alarm: u8) {
+        let frozen = self.peers.list().into_iter().filter(|peer| peer.is_up && peer.alarms & frozen_alarm != 0);
+        let frozen = frozen.map(|peer| peer.member).collect();
+        self.with_node(|node, now| node.note_blocked_peer(frozen, now));
+    }
+
+    /// The connected nodes, except those with a frozen disk.
+    pub fn writable_peers(&self) -> Vec<MemberId> {
+        let mut peers = self.peers.connected();
+        self.inspect(|node| peers.retain(|peer| !node.has_frozen_disk(*peer)));
+        peers
     }
 
     /// Calls one group and runs its turn, concurrently with other groups.
