@@ -12,7 +12,7 @@ use warrenmq_tests::load::Books;
 use warrenmq_tests::methods::{channel_close, consume, publish, qos, queue_declare};
 use warrenmq_tests::power::{Failure, environment, shim, skipped};
 use warrenmq_tests::random::Random;
-use warrenmq_tests::{Wire, With, eventually};
+use warrenmq_tests::{Wire, With, eventually, eventually_within};
 
 use crate::catch_up_and_repair::CONFIG;
 
@@ -218,7 +218,8 @@ fn a_snapshot_for_a_frozen_disk_does_not_keep_the_leader_from_freeing_space() {
         for node in healthy {
             node.ctl_ok(&["set_disk_free_limit", "1000000GB"]);
             let files = || fs::read_dir(node.data_dir().join("log")).expect("the log exists").flatten();
-            eventually("the consumed messages are freed", || {
+            // The metadata group keeps its entries for a lagging node for some time.
+            eventually_within(Duration::from_secs(120), "the consumed messages are freed", || {
                 files().filter_map(|file| Some(file.metadata().ok()?.len())).sum::<u64>() < 15 << 20
             });
             node.ctl_ok(&["set_disk_free_limit", "50MB"]);
