@@ -433,3 +433,18 @@ fn record_says_what_was_declared() {
     let record = v.topology.create_queue(QueueId(10), QueueLocation::LocalMemory(4), &d);
     assert_eq!((record.durable, record.exclusive_owner), (false, Some(ME)), "it ends with its connection");
 }
+
+#[test]
+fn a_former_dead_letter_route_must_fit_into_short_strings() {
+    for (exchange_bytes, key_bytes, is_restored) in [(255, 255, true), (256, 1, false), (1, 256, false)] {
+        let mut vhost = probe();
+        let route = DeadLetterRoute {
+            exchange: "x".repeat(exchange_bytes).into(),
+            routing_key: Some("k".repeat(key_bytes).into()),
+            is_at_least_once: true,
+        };
+        vhost.topology.restore_former_route("probe.q", &route);
+        let record = vhost.topology.find_queue("probe.q").expect("the queue exists");
+        assert_eq!(record.last_dead_letter_route().is_some(), is_restored);
+    }
+}
