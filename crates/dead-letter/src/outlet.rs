@@ -34,17 +34,11 @@ pub struct Outgoing<'a> {
     pub blind_keys: &'a [&'a str],
 }
 
-/// The properties with which a message is stored if the keys of its removed `BCC` header may have routed it to an MQTT subscription.
-/// Without them, the subscriber could not tell it from a message of an ended subscription, which its user may have no access to.
+/// The properties with which a message is stored if it has the keys of a removed `BCC` header. Dead-lettering routes by these keys. An MQTT
+/// subscriber needs them to tell the message from one of an ended subscription, which its user may have no access to.
 #[must_use]
-pub fn with_blind_keys(
-    properties: Properties<'_>,
-    body: &[u8],
-    blind_keys: &[&str],
-    queues: &[Arc<QueueRecord>],
-) -> Option<Vec<u8>> {
-    let is_needed = !blind_keys.is_empty() && queues.iter().any(|queue| queue.name.starts_with(QUEUE_PREFIX));
-    is_needed.then(|| amqp10::convert::with_hidden_keys(properties, body, blind_keys))?
+pub fn with_blind_keys(properties: Properties<'_>, body: &[u8], blind_keys: &[&str]) -> Option<Vec<u8>> {
+    (!blind_keys.is_empty()).then(|| amqp10::convert::with_hidden_keys(properties, body, blind_keys))?
 }
 
 /// The result of routing a message.
@@ -162,7 +156,7 @@ impl Outlet {
         for HeldBack { route, record } in delayed {
             self.stage(&route, record, name);
         }
-        let with_keys = with_blind_keys(properties, body, blind_keys, &targets);
+        let with_keys = with_blind_keys(properties, body, blind_keys);
         let properties = with_keys.as_deref().map_or(properties, Properties::from_raw_trusted);
         let record = Record {
             bytes: [envelope, properties.raw(), body].concat(),

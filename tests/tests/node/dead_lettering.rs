@@ -409,3 +409,41 @@ fn an_expired_message_that_is_published_again_arrives() {
     c.publish_with(publish("", "work"), back.properties.clone(), "m");
     assert_eq!(take(&mut c, "work").properties, back.properties);
 }
+
+#[test]
+fn a_dead_letter_keeps_its_bcc_keys_until_a_queue_replaces_its_routing_key() {
+    let node = Node::start();
+    let mut c = Wire::open(&node);
+    for (queue, key) in [("first", None), ("second", None), ("third", Some("own")), ("fourth", None)] {
+        let exchange = format!("after-{queue}");
+        let mut arguments = table([("x-dead-letter-exchange", text(&exchange))]);
+        key.into_iter().for_each(|key| arguments.insert("x-dead-letter-routing-key".into(), text(key)));
+        c.call(exchange_declare(&exchange, "direct"));
+        c.call(declare(queue, true, arguments));
+    }
+    c.call(queue_declare("last"));
+    c.call(queue_declare("blind"));
+    for (queue, exchange, key) in [
+        ("second", "after-first", "first"),
+        ("third", "after-second", "first"),
+        ("fourth", "after-third", "own"),
+        ("blind", "after-third", "first"),
+        ("last", "after-fourth", "own"),
+        ("blind", "after-fourth", "first"),
+    ] {
+        c.call(queue_bind(queue, exchange, key));
+    }
+    let headers = table([("BCC", AMQPValue::FieldArray(vec![text("first")].into()))]);
+    c.publish_with(publish("", "visible"), persistent().with_headers(headers), "order");
+    for queue in ["first", "second", "third", "fourth"] {
+        c.has_ready(queue, 1);
+        let delivery_tag = c.get(queue).expect("it is ready").method.delivery_tag;
+        c.send(basic::Reject { delivery_tag, requeue: false });
+    }
+    let headers = take(&mut c, "last").properties.headers().clone().expect("it has a history");
+    assert!(headers.inner().keys().all(|name| name.as_str().contains("death")), "{headers:?}");
+    let Some(AMQPValue::FieldArray(deaths)) = headers.inner().get("x-death") else { panic!("{headers:?}") };
+    let Some(AMQPValue::FieldTable(oldest)) = deaths.as_slice().last() else { panic!("{deaths:?}") };
+    assert_eq!(oldest.inner().get("routing-keys"), Some(&AMQPValue::FieldArray(vec![text("visible")].into())));
+    assert!(c.get("blind").is_none());
+}

@@ -124,8 +124,8 @@ impl Router {
         // Delayed copies keep their `BCC` header, because they are routed when they are due.
         let delayed = delayed_message::held_back(cx.node.shards(), found, envelope, properties, body);
         if has_bcc {
-            let (shown, queues) = (without_bcc(properties), found.as_slice());
-            let with_keys = with_blind_keys(Properties::from_raw_trusted(&shown), body, &keys[visible_keys..], queues);
+            let shown = without_bcc(properties);
+            let with_keys = with_blind_keys(Properties::from_raw_trusted(&shown), body, &keys[visible_keys..]);
             set_properties(record, with_keys.unwrap_or(shown));
         }
         Ok(Destinations {
