@@ -111,6 +111,13 @@ impl Reader {
             && self.outage.failures.lock().is_some_and(|(since, latest)| latest - since > OUTAGE_TIMEOUT)
     }
 
+    /// Restarts the timeout of [`Self::is_cut_off`], because no other replica can supply the unreadable messages.
+    pub fn restart_outage_timeout(&self) {
+        if let Some((since, latest)) = self.outage.failures.lock().as_mut() {
+            *since = *latest;
+        }
+    }
+
     /// Reports work with the shard's files that failed, and is tried again.
     pub(crate) fn report_failure(&self, error: &StorageError, what: &'static str) {
         if let StorageError::Unreadable(_) = error {

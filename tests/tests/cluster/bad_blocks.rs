@@ -3,6 +3,7 @@
 use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use amq_protocol::protocol::basic;
 use rustix::io::Errno;
@@ -13,7 +14,7 @@ use warrenmq_tests::{Node, Setup, Wire, With, eventually};
 
 use crate::catch_up_and_repair::{
     BODY_BYTES, CONFIG, NAMES, assert_has_all, assert_is_complete_source, await_compaction, body, declare, files, fill,
-    newest_log_file, scrub,
+    flip, newest_log_file, scrub,
 };
 
 const COUNT: usize = 150;
@@ -86,6 +87,29 @@ fn consumers_receive_everything_although_each_node_has_a_bad_block() {
     }
     assert_has_all(cluster.node(0), "queue", COUNT);
     cluster.nodes().into_iter().for_each(|node| assert_has_all(node, "stream", COUNT));
+}
+
+#[test]
+fn a_node_keeps_the_only_intact_copy_through_a_long_read_error() {
+    /// Exceeds the minute after which a node leaves unreadable messages to the other replicas.
+    const READ_ERROR: Duration = Duration::from_secs(70);
+    let Some(mut faults) = DiskFaults::new() else { return };
+    let cluster = cluster(&faults);
+    let places = cluster.nodes().map(|node| locate(&node.data_dir().join("segments"), ".segment", 17));
+    places[1..].iter().for_each(|(path, offset)| flip(path, *offset));
+    faults.add_bad_block(&places[0].0, places[0].1);
+    let mut c = Wire::open(cluster.node(0));
+    c.call(qos(0));
+    c.call(consume("queue", "tag"));
+    let started = Instant::now();
+    while started.elapsed() < READ_ERROR {
+        for log in cluster.nodes().map(Node::log) {
+            assert!(!log.contains("are lost") && !log.contains("unreadable for a minute"), "{log}");
+        }
+        std::thread::sleep(Duration::from_secs(1));
+    }
+    faults.clear_bad_blocks();
+    (0..COUNT).for_each(|number| assert!(c.delivery().text() == body(number), "message {number}"));
 }
 
 #[test]

@@ -24,7 +24,7 @@ use super::manifest::Manifest;
 use super::space::DiskSpace;
 use super::{Follower, Transfers};
 use crate::context::{ShardContext, blocking};
-use crate::fetch::{Fetcher, Remaining};
+use crate::fetch::{Fetcher, OwnCopy, Remaining};
 use crate::replica_snapshot::{Restored, checkpoint_path};
 use crate::replica_state::ReplicaState;
 use crate::streams::states::{StreamStates, prepend_states};
@@ -189,7 +189,7 @@ impl CatchUp {
                 continue;
             }
             let permit = context.integrity().catch_up_requests.acquire().await;
-            let Some(batch) = self.fetcher.messages(&mut spans).await else {
+            let Some(batch) = self.fetcher.messages(&mut spans, OwnCopy::Absent).await else {
                 drop(permit);
                 self.wait_for_source().await?;
                 continue;

@@ -129,7 +129,7 @@ impl Fetcher {
     }
 
     /// Fetches about 1 MiB from the front of `spans`, and advances `spans`. Returns `None` if the caller must try again later.
-    pub(crate) async fn messages(&self, spans: &mut Remaining) -> Option<Batch> {
+    pub(crate) async fn messages(&self, spans: &mut Remaining, own_copy: OwnCopy) -> Option<Batch> {
         let sources = self.sources();
         let mut first = None;
         for &source in &sources {
@@ -153,7 +153,7 @@ impl Fetcher {
             unresolved.extend(unasked.as_slice());
         }
         if let Some(span) = unresolved.first() {
-            if !self.are_all_other_replicas(&asked) {
+            if own_copy == OwnCopy::MayBeIntact || !self.are_all_other_replicas(&asked) {
                 return None;
             }
             let (queue, lost) = (span.queue, Span::count(&unresolved));
@@ -191,6 +191,15 @@ impl Fetcher {
             _ => Supply::Unavailable,
         }
     }
+}
+
+/// What a node has of the messages that it fetches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OwnCopy {
+    /// It lacks them, or their checksums fail.
+    Absent,
+    /// A read error hides them. It can be transient, so the messages are not lost even if no other replica has them.
+    MayBeIntact,
 }
 
 /// A list of spans that is fetched from the front.

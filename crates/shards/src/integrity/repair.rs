@@ -24,7 +24,7 @@ use super::scrubber::verify_shard_snapshot;
 use super::{can_repair, forget_transient_read_errors};
 use crate::context::blocking;
 use crate::context::integrity_state::Subject;
-use crate::fetch::{Fetcher, Remaining};
+use crate::fetch::{Fetcher, OwnCopy, Remaining};
 use crate::replica::Replica;
 use crate::shards::Shards;
 
@@ -155,7 +155,10 @@ async fn move_messages(shards: &Arc<Shards>, shard_id: ShardId, file: FileId) {
         match copied {
             Ok(Copied::Batch) => {}
             Ok(Copied::All) => break true,
-            Ok(Copied::NoSource) => break false,
+            Ok(Copied::NoSource) => {
+                reader.restart_outage_timeout();
+                break false;
+            }
             Err(error) => {
                 tracing::warn!(%error, "cannot repair corruption yet; retrying");
                 break false;
@@ -182,14 +185,19 @@ async fn copy_batch(mut repair: Repair, reader: &Reader, fetcher: &Fetcher) -> (
     if batch.is_empty() {
         return (repair, Ok(Copied::All));
     }
-    let (mut messages, mut unreadable) = match blocking(move || local.read_stored(&batch)).await {
-        Ok(read) => (read.messages, Remaining::new(read.unreadable)),
+    let (mut messages, mut unreadable, own_copy) = match blocking(move || local.read_stored(&batch)).await {
+        Ok(read) => {
+            let own_copy = if read.has_read_error { OwnCopy::MayBeIntact } else { OwnCopy::Absent };
+            (read.messages, Remaining::new(read.unreadable), own_copy)
+        }
         // The queues have released the file meanwhile.
         Err(StorageError::Gone { .. }) => return (repair, Ok(Copied::NoSource)),
         Err(error) => return (repair, Err(error)),
     };
     while !unreadable.is_empty() {
-        let Some(fetched) = fetcher.messages(&mut unreadable).await else { return (repair, Ok(Copied::NoSource)) };
+        let Some(fetched) = fetcher.messages(&mut unreadable, own_copy).await else {
+            return (repair, Ok(Copied::NoSource));
+        };
         messages.extend(fetched.messages);
     }
     let reader = reader.clone();
