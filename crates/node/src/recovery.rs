@@ -177,17 +177,26 @@ pub fn begin(settings: &Settings) -> Result<(), StartError> {
     Ok(stored_formation(settings, snapshots)?.begin_recovery(storage::identity::uuid(random))?)
 }
 
+/// The ID and the formation record of a stopped node whose next start completes a recovery.
+fn pending(settings: &Settings) -> Option<(MemberId, StoredFormation)> {
+    let (identity, snapshots, _lock) = crate::startup_repair::open_existing(&settings.data_dir)?;
+    let formation = stored_formation(settings, snapshots).ok().filter(StoredFormation::is_recovering)?;
+    Some((MemberId::of(identity.node), formation))
+}
+
+/// Whether the next start of a stopped node completes a recovery.
+#[must_use]
+pub fn is_pending(settings: &Settings) -> bool {
+    pending(settings).is_some()
+}
+
 /// Repeats the majority check before the start that completes a recovery. The other members can have returned since [`begin`].
 ///
 /// # Errors
 /// They have a majority, or the secret or the certificates cannot be used.
 pub async fn check_majority_is_lost(settings: &Settings) -> Result<(), StartError> {
     let Some(own) = settings.cluster.as_ref().filter(|own| own.has_links()) else { return Ok(()) };
-    let pending = crate::startup_repair::open_existing(&settings.data_dir).and_then(|(identity, snapshots, _lock)| {
-        let formation = stored_formation(settings, snapshots).ok().filter(StoredFormation::is_recovering)?;
-        Some((MemberId::of(identity.node), formation.former_ids()))
-    });
-    let Some((me, former_ids)) = pending else { return Ok(()) };
+    let Some((me, former_ids)) = pending(settings).map(|(me, it)| (me, it.former_ids())) else { return Ok(()) };
     let listed = own.peers.iter().filter(|(name, _)| *name != own.name).map(|(_, address)| address.clone());
     let mut addresses: BTreeSet<_> = listed.chain(known_peers(settings).1).collect();
     // With this option, opening the log would discard corrupt entries before the start can report them.

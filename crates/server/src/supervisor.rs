@@ -401,6 +401,7 @@ impl Supervisor {
         if let Some(reason) = broker::dismissal(&self.config.data_dir) {
             anyhow::bail!(reason);
         }
+        self.mark_listed_node();
         let done = self.launch().await;
         let mut phase = self.phase.subscribe();
         let is_decided = |phase: &Phase| matches!(phase, Phase::Serving(_) | Phase::Stopped);
@@ -501,10 +502,22 @@ impl Supervisor {
     /// Removes the node from its cluster and deletes its data. Returns a notice if the data was kept.
     ///
     /// # Errors
-    /// The broker is running, a majority of the cluster is unavailable, or the data cannot be deleted.
+    /// The broker is running, a handover is pending, a majority of the cluster is unavailable, or the data cannot be deleted.
     pub(crate) async fn reset(&self) -> Result<Option<String>, Refused> {
         let mut state = self.lock_unless_starting().await?;
         let State::Stopped(stored) = &mut *state else { return Err(Refused::Running) };
+        if let Some(file) = broker::retired_files(&self.config.data_dir, broker::HANDOVER).first() {
+            return Err(Refused::Because(format!(
+                "{} has messages that the cluster lacks, so nothing was changed. Run start_app and wait for `handed over` in the \
+                 log, or move that file away and restore it with `--if-exists merge`",
+                file.display()
+            )));
+        }
+        if self.has_pending_recovery()? {
+            let notice = self.retire("reset")?;
+            *state = State::Stopped(Stored::EMPTY);
+            return Ok(Some(notice));
+        }
         self.complete_summary(stored).await?;
         let notice = if stored.others.is_empty() {
             self.erase()?;
@@ -536,6 +549,12 @@ impl Supervisor {
         };
         *state = State::Stopped(Stored::EMPTY);
         Ok(notice)
+    }
+
+    /// Whether the next broker completes a recovery, which dismisses the other members. Only a normal start checks that they still
+    /// lack a majority, so no command may start a broker for its own use.
+    fn has_pending_recovery(&self) -> anyhow::Result<bool> {
+        Ok(broker::recovery::is_pending(&node_settings::settings(&self.effective_config())?))
     }
 
     /// Removes the node from its cluster. The caller empties the data directory.

@@ -374,6 +374,33 @@ fn listed_nodes_that_start_one_at_a_time_form_one_cluster() {
 }
 
 #[test]
+fn a_listed_node_that_ran_alone_after_a_forced_reset_hands_over_its_messages() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let addresses = [(); 3].map(|()| free_address());
+    let listed = |number| {
+        let mut setup = listed(directory.path(), &addresses, number);
+        setup.config.get_or_insert_default().push_str("cluster.full_restart_timeout = 500\n");
+        setup
+    };
+    let [mut a, mut b, c] = [0, 1, 2].map(|number| Node::start_as(listed(number)));
+    eventually("all members have all data", || a.ctl_ok(&["cluster_status"]).matches("has all data").count() == 3);
+    a.kill();
+    b.kill();
+    for command in ["stop_app", "force_reset", "start_app"] {
+        c.ctl_ok(&[command]);
+    }
+    let mut client = Wire::open(&c);
+    client.call(queue_declare("q").with(|m| m.durable = true));
+    client.call(amq_protocol::protocol::confirm::Select::default());
+    client.publish("", "q", "message");
+    client.all_confirmed(1..=1);
+    let [a, _b] = [0, 1].map(|number| Starting::begin(listed(number))).map(|node| node.end().expect("it starts"));
+    eventually("the cluster has the message", || {
+        String::from_utf8_lossy(&a.ctl(&["list_queues", "name", "messages"]).stdout).contains("q\t1")
+    });
+}
+
+#[test]
 fn a_provisional_minority_of_two_nodes_hands_over_its_messages_once() {
     let directory = tempfile::tempdir().expect("a directory");
     let addresses = [(); 5].map(|()| free_address());

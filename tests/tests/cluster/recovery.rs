@@ -263,6 +263,38 @@ fn a_recovered_node_does_not_start_beside_a_majority_that_has_no_leader_yet() {
 }
 
 #[test]
+fn a_reset_does_not_complete_a_pending_recovery() {
+    let mut cluster = Cluster::start();
+    cluster.is_whole();
+    fill(cluster.node(0), "orders", "quorum", 3);
+    cluster.is_whole();
+    cluster.node(0).ctl_ok(&["stop_app"]);
+    (1..3).for_each(|number| cluster.kill(number));
+    assert_recovers(&cluster, data_dir(&cluster, 0));
+    cluster.begin_to_start(1);
+    eventually("the node listens for peers", || std::net::TcpStream::connect(cluster.address(1)).is_ok());
+    cluster.node(0).ctl_ok(&["reset"]);
+    assert!(data_dir(&cluster, 0).join("before-reset-1").exists(), "the data is kept");
+    cluster.start_missing();
+    Wire::open(cluster.node(1)).has_ready("orders", 3);
+}
+
+#[test]
+fn a_reset_is_refused_while_a_handover_is_pending() {
+    let cluster = Cluster::start();
+    cluster.is_whole();
+    cluster.node(2).ctl_ok(&["stop_app"]);
+    let retired = data_dir(&cluster, 2).join("before-reset-1");
+    std::fs::create_dir(&retired).expect("a new directory");
+    std::fs::write(retired.join("handover.wmqbackup"), "").expect("a new file");
+    let (_, error) = cluster.node(2).ctl_fails(&["reset"]);
+    assert!(error.contains("handover.wmqbackup has messages that the cluster lacks"), "{error}");
+    std::fs::remove_dir_all(retired).expect("the directory exists");
+    cluster.node(2).ctl_ok(&["start_app"]);
+    cluster.is_whole();
+}
+
+#[test]
 fn a_recovered_node_does_not_stop_a_majority_that_kept_serving() {
     let mut cluster = Cluster::start_with("cluster.full_restart_timeout = 500\n");
     cluster.is_whole();

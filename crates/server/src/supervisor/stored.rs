@@ -74,6 +74,7 @@ impl Supervisor {
         if stored.is_complete || !stored.others.is_empty() {
             return Ok(());
         }
+        anyhow::ensure!(!self.has_pending_recovery()?, "this node has a pending recovery; run start_app first");
         self.close_cli_listener().await;
         let config = self.effective_config();
         let loaded = spawn_with_runtime(move |runtime| runtime.block_on(Stored::load(&config)));
