@@ -139,12 +139,17 @@ impl Admin {
         }
         // A shard cannot change its members without a majority, and a removed node could never return to restore it.
         let membership = self.node.membership();
-        let is_elsewhere = |group| self.is_partial() && !membership.configuration(group).contains(member);
+        let map = membership.shard_map();
+        let is_elsewhere = |group| {
+            let shard = durable::group_shard(group).filter(|_| self.is_partial());
+            shard.is_some_and(|shard| !membership.may_contain(&map, shard, member))
+        };
         let (me, connected) = (self.node.peers().me(), self.node.peers().connected());
         // A connected leader is not enough: it keeps its role for a moment after it has lost its majority.
-        let has_majority = |group| match membership.configuration(group) {
-            unknown if unknown.is_empty() => membership.has_quorum(group),
-            configuration => configuration.quorum(|voter| voter == me || connected.contains(&voter)),
+        let has_majority = |group| {
+            let configuration = membership.configuration(group);
+            let is_reachable = |voter| voter == me || connected.contains(&voter);
+            membership.has_quorum(group) && (configuration.is_empty() || configuration.quorum(is_reachable))
         };
         if !self.groups().all(|group| has_majority(group) || is_elsewhere(group)) {
             let reason = crate::NotReady::ShardWithoutQuorum;

@@ -132,13 +132,12 @@ impl ReplicatedMetadata {
         let replacement = self.state.nodes.iter().find(|(_, other)| *other == node);
         let replacement = replacement.and_then(|(raw, _)| MemberId::from_raw(*raw));
         let (Some(member), Some(replacement)) = (MemberId::from_raw(member), replacement) else { return false };
-        let configuration = |group| self.shards.membership().configuration(group);
-        let mut shards = self.shards.table().shard_ids().map(durable::shard_group).map(configuration);
+        let membership = self.shards.membership();
         // The replacement may have run an earlier release, and does not run again to announce its upgrade.
         let mut readers = self.peers.members().into_iter().filter(|other| *other != replacement).chain([member]);
-        configuration(METADATA).contains(member)
+        membership.configuration(METADATA).contains(member)
             // This leader can be a replacement too, and not know the members of a shard.
-            && shards.any(|it| it.is_empty() || it.contains(member))
+            && membership.may_be_in_shard(&membership.shard_map(), member)
             && self.has_had_time_to_reconnect()
             && !self.peers.is_reached_by_peer(replacement)
             && readers.all(|reader| self.peers.peer_supports(reader, FeatureLevel::READMISSION))

@@ -276,8 +276,9 @@ impl Membership {
 
     /// Notifies a node of its removal from the cluster, unless a group still needs it.
     pub fn dismiss(&self, member: MemberId) {
+        let metadata = self.configuration(durable::METADATA);
         let is_needed =
-            self.groups.ids().map(|group| self.configuration(group)).any(|it| it.contains(member) || it.is_empty());
+            metadata.is_empty() || metadata.contains(member) || self.may_be_in_shard(&self.shard_map(), member);
         // A removed member may have been recovered as another cluster.
         if !is_needed && self.is_in_same_cluster(member) != Some(false) {
             self.peers.send(member, &NodeMessage::Forgotten);

@@ -243,11 +243,22 @@ impl Membership {
         replicas
     }
 
-    /// Whether a shard has this member, or has members that this node does not know yet.
-    fn may_be_in_shard(&self, map: &ShardMap, member: MemberId) -> bool {
-        let of_shard = |shard| self.groups.configuration(shard).unwrap_or_else(|| map.assigned_voters(shard));
-        let mut configurations = self.groups.table().shard_ids().map(of_shard);
-        configurations.any(|it| it.is_empty() || it.contains(member))
+    /// Whether a shard has this member, or has members that this node does not know yet. The assigned voters cannot tell: they have
+    /// learners in place of lost nodes, and a shard without a leader cannot make that change.
+    pub fn may_contain(&self, map: &ShardMap, shard: ShardId, member: MemberId) -> bool {
+        match self.groups.configuration(shard) {
+            Some(known) => known.is_empty() || known.contains(member),
+            None => {
+                let assigned = map.assigned_voters(shard);
+                let is_recorded = map.partial_record(shard).is_some_and(|record| record.replicas.contains(&member));
+                assigned.is_empty() || assigned.contains(member) || is_recorded
+            }
+        }
+    }
+
+    /// Whether [any shard](Self::may_contain) may have this member.
+    pub fn may_be_in_shard(&self, map: &ShardMap, member: MemberId) -> bool {
+        self.groups.table().shard_ids().any(|shard| self.may_contain(map, shard, member))
     }
 
     /// Takes removed members out of the metadata group once no shard needs them. It is called periodically.
