@@ -907,3 +907,58 @@ fn a_restarted_node_reports_a_lost_shard_whose_learner_runs() {
     let problems = || String::from_utf8_lossy(&node.ctl(&["problems"]).stdout).into_owned();
     eventually("the shard is reported", || problems().contains("Shard 0 has lost its majority"));
 }
+
+#[test]
+fn a_restarted_node_does_not_forget_a_voter_of_a_lost_shard_whose_learner_runs() {
+    let mut cluster = start(7, "cluster.replication_factor = 4\ncluster.shards = 12\ncluster.lost_after = 4000\n");
+    await_placement(cluster.node(0), "abcdefg", 4);
+    eventually("all nodes have their roles", || cluster.status(0).matches("has all data").count() == 7);
+    let placed = await_placement(cluster.node(0), "abcdefg", 4);
+    // The observer must have no replica of a shard that loses its majority.
+    let needs = |shard: &Value, lost: &[&str]| lost.iter().all(|name| names(&shard["voters"]).contains(name));
+    let choose = |(number, shard)| {
+        let lost = names(&Value::as_object(shard)?["voters"])[..2].to_vec();
+        let informed = placed.iter().filter(|it| needs(it, &lost)).flat_map(|it| names(&it["replicas"]));
+        let informed: BTreeSet<usize> = informed.map(number_of).collect();
+        Some((number, lost, (0..7).find(|node| !informed.contains(node))?))
+    };
+    let (number, lost, observer) = placed.iter().enumerate().find_map(choose).expect("such a node exists");
+    lost.iter().for_each(|name| cluster.kill(number_of(name)));
+    cluster.kill(observer);
+    cluster.start_one(observer);
+    let node = cluster.node(observer);
+    eventually("the learner is assigned a vote", || shards(node)[number]["voters"] != placed[number]["voters"]);
+    for name in lost {
+        let (_, error) = node.ctl_fails(&["forget_cluster_node", name]);
+        assert!(error.contains("was not removed"), "{error}");
+    }
+}
+
+#[test]
+fn a_node_that_is_catching_up_leads_a_shard_whose_other_voters_have_lost_their_link() {
+    let config = format!("{FACTOR_3}catch_up.max_rate = 100KiB\n");
+    let (mut cluster, links) = Cluster::start_with_proxies(&config, |_| {});
+    await_placement(cluster.node(0), "abc", 3);
+    publish_to_all(cluster.node(0), QUEUES, "first");
+    join(&mut cluster, "d", &config, 0);
+    await_placement(cluster.node(0), "abcd", 3);
+    let queues = cluster.node(0).ctl_ok(&["list_queues", "name", "members", "--formatter", "json"]);
+    let queues: Vec<Value> = serde_json::from_str(&queues).expect("JSON");
+    let mut stored_on_d = queues.iter().filter(|queue| names(&queue["members"]).contains(&"d"));
+    let [large, small] = [(); 2].map(|()| stored_on_d.next().expect("d has several queues"));
+    let voters: Vec<usize> = names(&small["members"]).into_iter().map(number_of).filter(|it| *it != 3).collect();
+    let [large, small] = [large, small].map(|queue| queue["name"].as_str().expect("a name"));
+    cluster.stop(3);
+    let mut client = Wire::open(cluster.node(0));
+    client.call(confirm::Select::default());
+    (0..100).for_each(|_| _ = client.publish("", large, vec![0; 100_000]));
+    client.all_confirmed(1..=100);
+    cluster.start_one(3);
+    links.sever(voters[0], voters[1]);
+    for voter in voters {
+        let mut client = Wire::open(cluster.node(voter));
+        client.call(confirm::Select::default());
+        client.publish("", small, "second").all_confirmed(1..=1);
+    }
+    assert!(cluster.status(3).matches("has all data").count() < 4, "d is still catching up");
+}
