@@ -176,7 +176,10 @@ impl<'a> Properties<'a> {
         headers.copy_without(self.headers().unwrap_or_default(), &[SECTIONS]);
         let builder = PropertiesBuilder::from(*self).without_sections();
         let builder = match headers.finish() {
-            headers if headers.is_empty() => builder.remove(Property::Headers),
+            // A second entry of the sections header stands for an empty table.
+            headers if headers.is_empty() && self.headers()?.iter().nth(1).is_none() => {
+                builder.remove(Property::Headers)
+            }
             headers => builder.set_headers_raw(&headers),
         };
         Some(builder.build())

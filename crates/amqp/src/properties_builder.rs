@@ -163,6 +163,16 @@ impl<'a> PropertiesBuilder<'a> {
         self.set_headers_raw(&headers.finish())
     }
 
+    /// Sets sections, and headers that clients receive as an empty table. A second, void entry of the sections header records that.
+    #[must_use]
+    pub fn set_empty_headers_and_sections(mut self, sections: &[u8]) -> Self {
+        let mut headers = TableWriter::new();
+        headers.put(SECTIONS, RawValue::Bytes(sections));
+        headers.put(SECTIONS, RawValue::Void);
+        self.has_sections = true;
+        self.set_headers_raw(&headers.finish())
+    }
+
     /// The headers have no [`Properties::sections`] any more.
     #[must_use]
     pub(crate) fn without_sections(mut self) -> Self {

@@ -21,10 +21,8 @@ const LAST: [&str; 3] = ["x-last-death-exchange", "x-last-death-queue", "x-last-
 pub(crate) struct Dead {
     /// With its new history, and without its expiration.
     pub(crate) properties: Vec<u8>,
-    /// The routing key that it has from now on, and those of its header `CC`.
+    /// The routing key that it has from now on, and those of its `CC` and `BCC` headers.
     pub(crate) keys: Vec<String>,
-    /// The keys of its removed `BCC` header, which `properties` no longer have.
-    pub(crate) blind_keys: Vec<String>,
 }
 
 /// The word for a reason in headers.
@@ -40,9 +38,7 @@ pub(crate) fn word(reason: Reason) -> &'static str {
 /// A message that dies in `queue`. With a routing key of the queue's own it is routed by that alone, and says no more who else was to get it.
 pub(crate) fn dead(message: &Message, queue: &str, reason: Reason, routing_key: Option<&str>, now_s: u64) -> Dead {
     let stored = Properties::from_raw_trusted(message.properties());
-    let mut blind_keys: Vec<String> = amqp10::convert::hidden_keys(stored).map(str::to_owned).collect();
-    // The sections of such a message exist only for these keys, and have a copy of the old headers.
-    let plain = (!blind_keys.is_empty()).then(|| stored.without_sections()).flatten();
+    let plain = routing_key.and_then(|_| amqp10::convert::without_hidden_keys(stored));
     let properties = plain.as_deref().map_or(stored, Properties::from_raw_trusted);
     let headers = properties.headers().unwrap_or_default();
     let (exchange, own_key) = split_envelope(message.envelope());
@@ -55,7 +51,6 @@ pub(crate) fn dead(message: &Message, queue: &str, reason: Reason, routing_key: 
     let mut without: Vec<&str> = [DEATHS].into_iter().chain(FIRST).chain(LAST).collect();
     if routing_key.is_some() {
         without.extend(["CC", "BCC"]);
-        blind_keys.clear();
     }
     writer.copy_without(headers, &without);
     let is_ours = !properties.is_history_of_client();
@@ -76,8 +71,9 @@ pub(crate) fn dead(message: &Message, queue: &str, reason: Reason, routing_key: 
         .set_history_of_client(false)
         .remove(Property::Expiration)
         .set_headers_raw(&writer.finish());
-    let keys = routing_key.map_or(old_keys, |key| vec![key.to_owned()]);
-    Dead { properties: rewritten.build(), keys, blind_keys }
+    let mut keys = routing_key.map_or(old_keys, |key| vec![key.to_owned()]);
+    keys.extend(amqp10::convert::hidden_keys(properties).map(str::to_owned));
+    Dead { properties: rewritten.build(), keys }
 }
 
 /// Whether a message with this history goes round: it died in that queue before, and since then no consumer has refused it.

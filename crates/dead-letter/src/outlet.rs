@@ -37,8 +37,10 @@ pub struct Outgoing<'a> {
 /// The properties with which a message is stored if it has the keys of a removed `BCC` header. Dead-lettering routes by these keys. An MQTT
 /// subscriber needs them to tell the message from one of an ended subscription, which its user may have no access to.
 #[must_use]
-pub fn with_blind_keys(properties: Properties<'_>, body: &[u8], blind_keys: &[&str]) -> Option<Vec<u8>> {
-    (!blind_keys.is_empty()).then(|| amqp10::convert::with_hidden_keys(properties, body, blind_keys))?
+pub fn with_blind_keys(shards: &Shards, properties: Properties<'_>, body: &[u8], keys: &[&str]) -> Option<Vec<u8>> {
+    // A release without sections would pass them on to its clients.
+    let is_stored = !keys.is_empty() && shards.peers().earlier_node().is_none();
+    is_stored.then(|| amqp10::convert::with_hidden_keys(properties, body, keys))?
 }
 
 /// The result of routing a message.
@@ -156,7 +158,7 @@ impl Outlet {
         for HeldBack { route, record } in delayed {
             self.stage(&route, record, name);
         }
-        let with_keys = with_blind_keys(properties, body, blind_keys);
+        let with_keys = with_blind_keys(&self.shards, properties, body, blind_keys);
         let properties = with_keys.as_deref().map_or(properties, Properties::from_raw_trusted);
         let record = Record {
             bytes: [envelope, properties.raw(), body].concat(),

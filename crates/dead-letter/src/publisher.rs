@@ -269,7 +269,7 @@ impl DeadLetterPublisher {
         let Some(route) = record.last_dead_letter_route() else { return Reached::NoQueue };
         let (exchange, key) = (route.exchange, route.routing_key);
         let dead = death::dead(&letter.message, &record.name, letter.reason, key, clock::now_ms() / 1000);
-        let keys: Vec<&str> = dead.keys.iter().chain(&dead.blind_keys).map(String::as_str).collect();
+        let keys: Vec<&str> = dead.keys.iter().map(String::as_str).collect();
         let mut envelope = Vec::with_capacity(exchange.len() + keys[0].len() + 2);
         for text in [exchange, keys[0]] {
             envelope.push(u8::try_from(text.len()).expect("names and keys are short strings"));
@@ -282,8 +282,7 @@ impl DeadLetterPublisher {
             has_cycle.set(has_cycle.get() || is_cycle);
             is_cycle || is_skipped(target)
         };
-        let blind_keys = &keys[dead.keys.len()..];
-        let message = Outgoing { envelope: &envelope, properties, body: letter.message.body_bytes(), blind_keys };
+        let message = Outgoing { envelope: &envelope, properties, body: letter.message.body_bytes(), blind_keys: &[] };
         match self.outlet.send(vhost, exchange, &keys, message, &is_barred, name) {
             Reached::Dropped if has_cycle.get() && letter.accepted_by.is_empty() => Reached::NoQueue,
             reached => reached,
@@ -317,6 +316,8 @@ impl DeadLetterPublisher {
         let _ = sender_selected(headers, "CC", &mut keys);
         let visible_keys = keys.len();
         let has_bcc = sender_selected(headers, "BCC", &mut keys).unwrap_or(false);
+        // A dead letter has these instead of the header.
+        keys.extend(amqp10::convert::hidden_keys(properties));
         let mut shown = if has_bcc { without_bcc(properties) } else { delayed.properties.to_vec() };
         if delayed.is_history_of_client {
             let marked = PropertiesBuilder::from(Properties::from_raw_trusted(&shown)).set_history_of_client(true);

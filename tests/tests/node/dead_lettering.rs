@@ -447,3 +447,22 @@ fn a_dead_letter_keeps_its_bcc_keys_until_a_queue_replaces_its_routing_key() {
     assert_eq!(oldest.inner().get("routing-keys"), Some(&AMQPValue::FieldArray(vec![text("visible")].into())));
     assert!(c.get("blind").is_none());
 }
+
+#[test]
+fn a_dead_letter_keeps_its_bcc_keys_in_a_delayed_exchange() {
+    let node = Node::start();
+    let mut c = Wire::open(&node);
+    let direct = table([("x-delayed-type", text("direct"))]);
+    c.call(exchange_declare("later", "x-delayed-message").with(|m| m.arguments = direct));
+    c.call(declare("work", true, table([("x-dead-letter-exchange", text("later"))])));
+    c.call(queue_declare("retry"));
+    c.call(queue_bind("retry", "later", "work"));
+    let blind = ("BCC", AMQPValue::FieldArray(vec![text("work")].into()));
+    c.publish_with(publish("", "visible"), persistent().with_headers(table([blind.clone()])), "first");
+    assert_eq!(take(&mut c, "work").properties.headers(), &Some(FieldTable::default()));
+    c.publish_with(publish("", "visible"), persistent().with_headers(table([blind, ("x-delay", int(10))])), "second");
+    c.has_ready("work", 1);
+    let delivery_tag = c.get("work").expect("it is ready").method.delivery_tag;
+    c.send(basic::Reject { delivery_tag, requeue: false });
+    assert_eq!(take(&mut c, "retry").text(), "second");
+}

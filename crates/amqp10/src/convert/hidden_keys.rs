@@ -4,6 +4,7 @@ use amqp::{ArrayWriter, Properties, PropertiesBuilder, RawArray, RawValue, Table
 use bytes::BytesMut;
 
 use super::Kept;
+use super::kept::EXTENSION_MARKER;
 use super::to_client::{annotations_of_091, bare_of_091};
 use crate::encode;
 
@@ -27,7 +28,11 @@ pub fn with_hidden_keys(properties: Properties<'_>, body: &[u8], keys: &[&str]) 
     let sections = Kept::with_extension(&annotations, &front, body.len(), &extension);
     let mut headers = TableWriter::new();
     headers.copy_without(properties.headers().unwrap_or_default(), &[amqp::SECTIONS]);
-    Some(PropertiesBuilder::from(properties).set_headers_and_sections(headers, &sections).build())
+    let builder = PropertiesBuilder::from(properties);
+    Some(match properties.headers() {
+        Some(own) if own.iter().next().is_none() => builder.set_empty_headers_and_sections(&sections).build(),
+        _ => builder.set_headers_and_sections(headers, &sections).build(),
+    })
 }
 
 /// The keys of [`with_hidden_keys`].
@@ -35,4 +40,15 @@ pub fn hidden_keys(properties: Properties<'_>) -> impl Iterator<Item = &str> {
     let extension = properties.sections().and_then(Kept::decode).and_then(|kept| kept.extension());
     let items = extension.and_then(|extension| extension.strip_prefix(&[KIND])).unwrap_or_default();
     RawArray::new(items).iter().filter_map(|key| key.as_str())
+}
+
+/// The properties without their hidden keys, or `None` if they have none. Annotations that consumers have added stay.
+#[must_use]
+pub fn without_hidden_keys(properties: Properties<'_>) -> Option<Vec<u8>> {
+    let sections = properties.sections()?;
+    let extension = Kept::decode(sections)?.extension().filter(|extension| extension.first() == Some(&KIND))?;
+    let mut headers = TableWriter::new();
+    headers.copy_without(properties.headers().unwrap_or_default(), &[amqp::SECTIONS]);
+    let sections = &sections[..sections.len() - extension.len() - EXTENSION_MARKER.len()];
+    Some(PropertiesBuilder::from(properties).set_headers_and_sections(headers, sections).build())
 }

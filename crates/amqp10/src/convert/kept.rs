@@ -23,7 +23,7 @@ pub struct Kept<'a> {
 }
 
 /// Precedes the extension. No part has this length, so releases without extensions stop reading there.
-const EXTENSION_MARKER: [u8; 4] = [0xFF; 4];
+pub(super) const EXTENSION_MARKER: [u8; 4] = [0xFF; 4];
 
 impl<'a> Kept<'a> {
     /// What is to be kept of a message. `None`: it comes back from its form in 0-9-1 without that.

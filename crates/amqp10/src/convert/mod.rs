@@ -31,7 +31,7 @@ mod to_client;
 pub use annotate::{added_annotations, annotated, merged_annotations};
 pub use from_client::{bare_parts, from_client};
 pub use heads::LastHead;
-pub use hidden_keys::{hidden_keys, with_hidden_keys};
+pub use hidden_keys::{hidden_keys, with_hidden_keys, without_hidden_keys};
 pub use kept::Kept;
 pub use table::{InvalidTable, to_table};
 pub use to_client::{Outgoing, Payload, from_table_value, to_client};

@@ -75,20 +75,7 @@ pub(crate) fn remove_marker(data_dir: &Path) {
     let _ = broker::mark_founded_on_empty_disk(data_dir, false);
 }
 
-fn mark_provisional(data_dir: &Path) {
-    if let Err(error) = broker::mark_founded_on_empty_disk(data_dir, true) {
-        tracing::debug!(%error, "cannot mark the data directory as provisional");
-    }
-}
-
 impl Supervisor {
-    /// Runs before each broker starts. A listed node that starts with no data can create a cluster alone, also after a reset.
-    pub(super) fn mark_listed_node(&self) {
-        if self.config.cluster.peers.len() > 1 && broker::is_unused(&self.config.data_dir) {
-            mark_provisional(&self.config.data_dir);
-        }
-    }
-
     /// Runs before the first broker of the process starts, and after [`Self::start_over`] has emptied the data directory.
     ///
     /// # Errors
@@ -112,8 +99,8 @@ impl Supervisor {
         // A node that knows its peers asks them.
         let former = if knows_peers(&own) { None } else { listen(&own).await };
         let Some(former) = former.filter(|former| !(is_separate && former.is_member)) else {
-            if !is_separate {
-                mark_provisional(data_dir);
+            if !is_separate && let Err(error) = broker::mark_founded_on_empty_disk(data_dir, true) {
+                tracing::debug!(%error, "cannot mark the data directory as provisional");
             }
             return Ok(());
         };

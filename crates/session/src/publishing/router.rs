@@ -125,7 +125,8 @@ impl Router {
         let delayed = delayed_message::held_back(cx.node.shards(), found, envelope, properties, body);
         if has_bcc {
             let shown = without_bcc(properties);
-            let with_keys = with_blind_keys(Properties::from_raw_trusted(&shown), body, &keys[visible_keys..]);
+            let with_keys =
+                with_blind_keys(cx.node.shards(), Properties::from_raw_trusted(&shown), body, &keys[visible_keys..]);
             set_properties(record, with_keys.unwrap_or(shown));
         }
         Ok(Destinations {
