@@ -55,6 +55,12 @@ pub fn key_of_message(message: &Message) -> Option<queue::KeyDigest> {
     <sha2::Sha256 as sha2::Digest>::digest(key_of(&MessageHeaders(properties))?).first_chunk().copied()
 }
 
+/// Whether a deduplicating queue compares a message with these properties to others.
+#[must_use]
+pub fn has_deduplication_key(properties: Properties<'_>) -> bool {
+    key_of(&MessageHeaders(properties)).is_some()
+}
+
 /// The keys that an exchange has seen.
 #[derive(Debug)]
 pub(crate) struct Seen {

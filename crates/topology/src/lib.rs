@@ -79,7 +79,7 @@ pub use self::consistent_hash::HashProperty;
 pub use self::dead_letter_route::DeadLetterRoute;
 pub use self::delays::{DELAY_HEADER, Delay, RANGE_SHIFT, Ranges, range_of};
 pub use self::dispatch::{DISPATCH_ARGUMENTS, MQTT_QUEUE_PREFIX, is_dispatch_key};
-pub use self::duplicates::{Claim, key_of_message};
+pub use self::duplicates::{Claim, has_deduplication_key, key_of_message};
 pub use self::erlang_hash::{arguments_hash, hash_bucket};
 pub use self::exchange::{DECLARED_BY, Exchange, ExchangeDeclare, remove_invalid_alternate};
 pub use self::exchange_kind::ExchangeKind;

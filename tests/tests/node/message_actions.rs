@@ -252,3 +252,17 @@ fn a_node_that_is_killed_in_the_middle_of_a_move_loses_nothing() {
     // Those that were just on their way may be in both.
     assert!(seen.iter().filter(|count| **count == 2).count() <= 1000);
 }
+
+#[test]
+fn a_move_into_the_same_deduplicating_queue_keeps_the_messages() {
+    let (_node, http, mut client) = start();
+    let arguments = table([("x-message-deduplication", true.into())]);
+    client.call(queue_declare("q").with(|m| (m.durable, m.arguments) = (true, arguments)));
+    client.publish("", "q", "without a key");
+    let keyed = BasicProperties::default().with_headers(table([("x-deduplication-header", text("1"))]));
+    client.publish_with(publish("", "q"), keyed, "with a key");
+    client.has_ready("q", 2);
+    let moved = act(&http, "q", &json!({"action": "move", "filter": {}, "to": {"exchange": "", "routing_key": "q"}}));
+    assert!(moved["done"] == 1 && moved["failed"].to_string().contains("its own message"), "{moved}");
+    assert_eq!(take_all(&mut client, "q"), fresh(&["with a key", "without a key"]));
+}

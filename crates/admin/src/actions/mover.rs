@@ -3,6 +3,7 @@
 //! To shards it is a connection like others, and a message that it has is out with it. What is still with it when it goes, whatever the reason, goes back to its queue
 //! as it was. If the node dies, the queue's shard knows that its connections are gone.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -131,9 +132,7 @@ impl Mover {
         let (mut outcomes, mut refused) = (vec![Ok(()); parcels.len()], Vec::<u64>::new());
         let mut keys: Vec<Vec<Claim>> = Vec::with_capacity(parcels.len());
         for (name, (parcel, outcome)) in (1..).zip(parcels.iter().zip(&mut outcomes)) {
-            if self.send(vhost, parcel, name) != Reached::Queues {
-                *outcome = Err("the message is unroutable: no binding matches its routing key");
-            }
+            *outcome = self.send(vhost, parcel, name);
             keys.push(std::mem::take(&mut self.outlet.keys));
             if self.outlet.is_step_full() {
                 let turn = self.flush(false);
@@ -199,20 +198,29 @@ impl Mover {
         self.settle(&[]).await
     }
 
-    fn send(&mut self, vhost: &Vhost, parcel: &Parcel<'_>, name: u64) -> Reached {
+    fn send(&mut self, vhost: &Vhost, parcel: &Parcel<'_>, name: u64) -> Result<(), &'static str> {
         let envelope = envelope(&parcel.exchange, &parcel.routing_key);
         // An action that decides that a dead letter goes on begins a history anew, as with one that a client publishes again.
         let properties = Properties::from_raw_trusted(parcel.properties);
         let has_died = properties.headers().is_some_and(|headers| headers.get(DEATHS).is_some());
         let marked = has_died.then(|| PropertiesBuilder::from(properties).set_history_of_client(true).build());
         let properties = marked.as_deref().unwrap_or(parcel.properties);
-        match &parcel.to {
+        // The original still has its key, so its queue would drop the copy as a duplicate.
+        let (source, is_duplicate) = (self.held.as_ref().map(|(_, queue, _)| *queue), Cell::new(false));
+        let has_key = || topology::has_deduplication_key(Properties::from_raw_trusted(properties));
+        let is_barred = |target: &QueueRecord| {
+            let drops_copy = Some(target.id) == source && target.settings.limits.unique.is_some() && has_key();
+            is_duplicate.set(is_duplicate.get() || drops_copy);
+            drops_copy
+        };
+        let reached = match &parcel.to {
             Destination::Exchange(exchange, keys) => {
                 let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
                 let properties = Properties::from_raw_trusted(properties);
                 let message = Outgoing { envelope: &envelope, properties, body: parcel.body, blind_keys: &[] };
-                self.outlet.send(vhost, exchange, &keys, message, &|_| false, name)
+                self.outlet.send(vhost, exchange, &keys, message, &is_barred, name)
             }
+            Destination::Queue(record) if is_barred(record) => Reached::Dropped,
             Destination::Queue(record) => {
                 let staged = Record {
                     bytes: [&envelope, properties, parcel.body].concat(),
@@ -223,6 +231,11 @@ impl Mover {
                 self.outlet.stage(&Route::to(std::slice::from_ref(record), self.node.shards().table()), staged, name);
                 Reached::Queues
             }
+        };
+        match reached {
+            _ if is_duplicate.get() => Err("a deduplicating queue cannot take its own message again"),
+            Reached::Queues => Ok(()),
+            _ => Err("the message is unroutable: no binding matches its routing key"),
         }
     }
 
