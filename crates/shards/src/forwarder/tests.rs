@@ -176,6 +176,19 @@ fn an_outage_drops_only_the_newest_messages_of_closed_connections() {
 }
 
 #[test]
+fn an_outage_does_not_remove_the_original_of_a_dropped_replacement() {
+    let mut it = Fixture::new();
+    it.connect(None);
+    let removal = Op::DeadLetterDone { queue: QUEUE, sequences: queue::Intervals::one(Sequence(1)) };
+    it.forwarder.submit(Batch { buffers: vec![vec![0; MESSAGE_BYTES].into()], ..batch(70, vec![publish(1), removal]) });
+    it.forwarder.close_connection(CONNECTION, &&it.node);
+    it.connections.unregister(CONNECTION);
+    it.forwarder.limit_messages(Some(0), &it.connections);
+    let pending = it.forwarder.pending_from(0);
+    assert!(pending.is_empty(), "{pending:?}");
+}
+
+#[test]
 fn a_change_of_leader_keeps_the_messages_of_closed_connections() {
     let mut it = with_three_messages();
     it.forwarder.close_connection(CONNECTION, &&it.node);
