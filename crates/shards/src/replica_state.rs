@@ -329,8 +329,11 @@ impl ReplicaState {
     pub(crate) fn snapshot_stored(&mut self, applied: Option<u64>, resume: impl FnOnce(&Self)) {
         (self.snapshots.is_storing, self.snapshots.is_failing) = (false, applied.is_none());
         resume(self);
-        // After a failure, the next snapshot releases the locations.
-        let Some(applied) = applied else { return };
+        let Some(applied) = applied else {
+            // The next snapshot releases the locations. The log keeper requests it, and must not wait for this one.
+            self.snapshots.releasing.iter_mut().for_each(|(_, guard)| *guard = Guard::default());
+            return;
+        };
         for (releases, _guard) in std::mem::take(&mut self.snapshots.releasing) {
             self.reader.release_all(&releases);
         }

@@ -235,3 +235,33 @@ fn the_control_socket_appears_when_it_can_be_created() {
     std::fs::remove_file(obstacle).expect("the file is removed");
     warrenmq_tests::eventually("the CLI reaches the node", || node.ctl(&["list_queues"]).status.success());
 }
+
+#[test]
+fn the_log_shrinks_again_after_a_snapshot_has_failed() {
+    let node = Node::start_with("message_log.file_size = 1MiB\nmessage_log.budget = 2MiB\n");
+    let mut c = Wire::open(&node);
+    c.call(queue_declare("quiet").with(|m| m.durable = true));
+    let one_message = table([("x-max-length", AMQPValue::LongInt(1))]);
+    c.call(queue_declare("bulk").with(|m| (m.durable, m.arguments) = (true, one_message)));
+    c.call(confirm::Select::default());
+    c.publish("", "quiet", "kept").all_confirmed(1..=1);
+    let mut tags = 2..;
+    let mut publish_bulk = || {
+        let tag = tags.next().expect("a number");
+        c.publish("", "bulk", vec![0; 500_000]).all_confirmed(tag..=tag);
+    };
+    // A snapshot fails if it cannot remove its temporary file.
+    let obstacles: Vec<_> = (0..12).map(|shard| node.data_dir().join(format!("replica-{shard}.new"))).collect();
+    obstacles.iter().for_each(|path| fs::create_dir(path).expect("a new directory"));
+    eventually("a snapshot fails after a compaction", || {
+        publish_bulk();
+        is_in_segments(&node) && node.log().contains("cannot write a shard snapshot")
+    });
+    // The segment exists shortly before the snapshot of its shard begins.
+    (0..20).for_each(|_| publish_bulk());
+    obstacles.iter().for_each(|path| fs::remove_dir(path).expect("the directory exists"));
+    let first_file = node.data_dir().join("log/00000000000000000001.log");
+    assert!(first_file.exists());
+    eventually("the oldest log file is deleted", || !first_file.exists());
+    assert_eq!(c.take_text("quiet").as_deref(), Some("kept"));
+}
