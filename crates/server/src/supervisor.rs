@@ -151,6 +151,7 @@ pub(crate) async fn run(
         supervisor.give_up_wiped_identity().await?;
         if broker::is_leaving(&supervisor.config.data_dir) {
             supervisor.end_reset().await;
+            supervisor.prepare_empty_start().await?;
         } else {
             supervisor.look_for_former_cluster().await?;
         }
@@ -401,7 +402,6 @@ impl Supervisor {
         if let Some(reason) = broker::dismissal(&self.config.data_dir) {
             anyhow::bail!(reason);
         }
-        self.mark_listed_node();
         let done = self.launch().await;
         let mut phase = self.phase.subscribe();
         let is_decided = |phase: &Phase| matches!(phase, Phase::Serving(_) | Phase::Stopped);
@@ -423,7 +423,8 @@ impl Supervisor {
     async fn launch(&self) -> Done {
         let mut state = self.state.lock().await;
         let State::Stopped(before) = &mut *state else { return Done::Before };
-        let before = Stored { is_complete: broker::is_unused(&self.config.data_dir), ..std::mem::take(before) };
+        let is_complete = broker::is_unused(&self.config.data_dir);
+        let before = Stored { is_complete, was_emptied: false, ..std::mem::take(before) };
         self.close_cli_listener().await;
         let (stop, shutdown) = self.shutdown.with_order();
         let (mut config, files) = (self.effective_config(), self.files.clone());
@@ -496,7 +497,16 @@ impl Supervisor {
 
     /// Locks the state for a command that can delete data. A repair holds the lock between two brokers, and the node still counts as running.
     async fn lock_unless_starting(&self) -> Result<MutexGuard<'_, State>, Refused> {
-        if self.phase().is_early() { Err(Refused::Running) } else { Ok(self.state.lock().await) }
+        if self.phase().is_early() {
+            return Err(Refused::Running);
+        }
+        let mut state = self.state.lock().await;
+        // An operator can undo a reset by moving the data back while the process runs.
+        if matches!(&*state, State::Stopped(stored) if stored.was_emptied) && !broker::is_unused(&self.config.data_dir)
+        {
+            *state = State::Stopped(Stored::default());
+        }
+        Ok(state)
     }
 
     /// Removes the node from its cluster and deletes its data. Returns a notice if the data was kept.
@@ -506,13 +516,7 @@ impl Supervisor {
     pub(crate) async fn reset(&self) -> Result<Option<String>, Refused> {
         let mut state = self.lock_unless_starting().await?;
         let State::Stopped(stored) = &mut *state else { return Err(Refused::Running) };
-        if let Some(file) = broker::retired_files(&self.config.data_dir, broker::HANDOVER).first() {
-            return Err(Refused::Because(format!(
-                "{} has messages that the cluster lacks, so nothing was changed. Run start_app and wait for `handed over` in the \
-                 log, or move that file away and restore it with `--if-exists merge`",
-                file.display()
-            )));
-        }
+        self.check_no_pending_handover()?;
         if self.has_pending_recovery()? {
             let notice = self.retire("reset")?;
             *state = State::Stopped(Stored::EMPTY);
@@ -537,10 +541,11 @@ impl Supervisor {
     /// `delete_data` is set. Returns a notice that names the subdirectory.
     ///
     /// # Errors
-    /// The broker is running, or the data cannot be moved or deleted.
+    /// The broker is running, a handover is pending, or the data cannot be moved or deleted.
     pub(crate) async fn force_reset(&self, delete_data: bool) -> Result<Option<String>, Refused> {
         let mut state = self.lock_unless_starting().await?;
         let State::Stopped(stored) = &*state else { return Err(Refused::Running) };
+        self.check_no_pending_handover()?;
         let notice = if delete_data || stored.is_complete && stored.check_disposable().is_ok() {
             self.erase()?;
             None
@@ -549,6 +554,18 @@ impl Supervisor {
         };
         *state = State::Stopped(Stored::EMPTY);
         Ok(notice)
+    }
+
+    /// After a reset, the node would merge the backup into another cluster, or its volume would be deleted.
+    fn check_no_pending_handover(&self) -> Result<(), Refused> {
+        if let Some(file) = broker::retired_files(&self.config.data_dir, broker::HANDOVER).first() {
+            return Err(Refused::Because(format!(
+                "{} has messages that the cluster lacks, so nothing was changed. Run start_app and wait for `handed over` in the \
+                 log, or move that file away and restore it with `--if-exists merge`",
+                file.display()
+            )));
+        }
+        Ok(())
     }
 
     /// Whether the next broker completes a recovery, which dismisses the other members. Only a normal start checks that they still

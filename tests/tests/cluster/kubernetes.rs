@@ -97,6 +97,23 @@ fn pods_that_start_one_after_the_other_are_a_cluster_in_which_the_first_can_lose
 }
 
 #[test]
+fn a_first_pod_without_a_size_hint_rejoins_after_a_reset() {
+    let Some(network) = Network::new(3) else { return };
+    let pods = Pods::new(network);
+    let [first, second, _third] = [0, 1, 2].map(|number| {
+        let mut setup = pods.setup(number);
+        setup.config = setup.config.map(|it| it.replace("cluster_formation.target_cluster_size_hint = 3\n", ""));
+        Node::start_as(setup)
+    });
+    publish_kept(&second);
+    eventually("all pods have all data", || first.ctl_ok(&["cluster_status"]).matches("has all data").count() == 3);
+    for command in ["stop_app", "force_reset", "start_app"] {
+        first.ctl_ok(&[command]);
+    }
+    eventually("the pod lists the queue", || first.ctl(&["list_queues", "-s", "name", "messages"]).stdout == b"q\t1\n");
+}
+
+#[test]
 fn an_empty_first_pod_serves_no_clients_before_its_peers_return() {
     let Some(network) = Network::new(3) else { return };
     let pods = Pods::new(network);

@@ -280,6 +280,23 @@ fn a_reset_does_not_complete_a_pending_recovery() {
 }
 
 #[test]
+fn a_join_does_not_delete_data_that_was_moved_back_after_a_forced_reset() {
+    let mut cluster = Cluster::empty();
+    let [node, other] = ["a", "b"].map(|name| cluster.start_single(name));
+    fill(cluster.node(node), "orders", "quorum", 3);
+    cluster.node(node).ctl_ok(&["stop_app"]);
+    cluster.node(node).ctl_ok(&["force_reset"]);
+    let dir = data_dir(&cluster, node);
+    for entry in std::fs::read_dir(dir.join("before-reset-1")).expect("the data is kept").flatten() {
+        std::fs::rename(entry.path(), dir.join(entry.file_name())).expect("the file is moved back");
+    }
+    let (_, error) = cluster.node(node).ctl_fails(&["join_cluster", cluster.address(other)]);
+    assert!(error.contains("1 durable queues"), "{error}");
+    cluster.node(node).ctl_ok(&["start_app"]);
+    assert_eq!(cluster.node(node).ctl_ok(&["list_queues", "-s", "messages"]), "3\n");
+}
+
+#[test]
 fn a_reset_is_refused_while_a_handover_is_pending() {
     let cluster = Cluster::start();
     cluster.is_whole();
@@ -287,8 +304,10 @@ fn a_reset_is_refused_while_a_handover_is_pending() {
     let retired = data_dir(&cluster, 2).join("before-reset-1");
     std::fs::create_dir(&retired).expect("a new directory");
     std::fs::write(retired.join("handover.wmqbackup"), "").expect("a new file");
-    let (_, error) = cluster.node(2).ctl_fails(&["reset"]);
-    assert!(error.contains("handover.wmqbackup has messages that the cluster lacks"), "{error}");
+    for command in ["reset", "force_reset"] {
+        let (_, error) = cluster.node(2).ctl_fails(&[command]);
+        assert!(error.contains("handover.wmqbackup has messages that the cluster lacks"), "{error}");
+    }
     std::fs::remove_dir_all(retired).expect("the directory exists");
     cluster.node(2).ctl_ok(&["start_app"]);
     cluster.is_whole();

@@ -90,6 +90,7 @@ async fn start_app(supervisor: &Supervisor, disconnected: impl Future<Output = (
     static STARTING: Mutex<()> = Mutex::const_new(());
     let first = STARTING.try_lock();
     if first.is_ok() || matches!(supervisor.phase(), Phase::Stopped) {
+        supervisor.prepare_empty_start().await.map_err(|error| failed(&error))?;
         supervisor.start().await.map_err(|error| failed(&error))?;
     } else {
         tokio::select! {

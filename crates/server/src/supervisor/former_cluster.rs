@@ -76,7 +76,21 @@ pub(crate) fn remove_marker(data_dir: &Path) {
 }
 
 impl Supervisor {
-    /// Runs before the first broker of the process starts, and after [`Self::start_over`] has emptied the data directory.
+    /// Runs before `start_app`. A node that is configured to find a cluster starts after a reset as it would in a new process.
+    ///
+    /// # Errors
+    /// The data directory cannot be written.
+    pub(crate) async fn prepare_empty_start(&self) -> anyhow::Result<()> {
+        let (state, cluster) = (self.state.lock().await, &self.config.cluster);
+        let expects_cluster = cluster.peers.len() > 1 || cluster.founder.is_some() || cluster.discovery.is_some();
+        if expects_cluster && matches!(*state, State::Stopped(_)) && broker::is_unused(&self.config.data_dir) {
+            self.close_cli_listener().await;
+            self.look_for_former_cluster().await?;
+        }
+        Ok(())
+    }
+
+    /// Runs before the first broker of the process starts, and before a later one on an emptied data directory.
     ///
     /// # Errors
     /// The data directory cannot be written.

@@ -39,6 +39,7 @@ impl Supervisor {
             if !was_running {
                 broker::check_join(own, &address).await.map_err(explain)?;
             }
+            stored.was_emptied = false;
             // As in RabbitMQ, the cluster's definitions replace the node's own.
             broker::join_cluster(&settings, &address).await.map_err(explain)?;
             if self.config.cluster.secret_file.is_none() {

@@ -23,11 +23,13 @@ pub(super) struct Stored {
     pub(super) has_messages: bool,
     /// Whether the broker had applied its metadata log. Otherwise the data can have more nodes and queues.
     pub(super) is_complete: bool,
+    /// This process has emptied the data directory, and has written nothing to it since.
+    pub(super) was_emptied: bool,
 }
 
 impl Stored {
     pub(super) const EMPTY: Self =
-        Self { others: Vec::new(), durable_queues: 0, has_messages: false, is_complete: true };
+        Self { others: Vec::new(), durable_queues: 0, has_messages: false, is_complete: true, was_emptied: true };
 
     pub(super) async fn by(broker: &Arc<Broker>) -> Self {
         let mut stored = Self::without_counts(broker);
@@ -49,6 +51,7 @@ impl Stored {
             durable_queues: admin.durable_queue_count(),
             has_messages: true,
             is_complete,
+            was_emptied: false,
         }
     }
 
