@@ -52,12 +52,17 @@ struct Outage {
     is_on: AtomicBool,
     /// The times of the first and the latest failure.
     failures: Mutex<Option<(Instant, Instant)>>,
+    /// The files for which a repair has found no source during this outage. Locked after `failures`.
+    without_source: Mutex<Vec<FileId>>,
 }
 
 impl Outage {
     fn goes_on(&self, group: GroupId, error: &StorageError) {
         let (mut failures, now) = (self.failures.lock(), Instant::now());
         let since = failures.filter(|(_, latest)| now - *latest < MAX_OUTAGE_GAP).map_or(now, |(since, _)| since);
+        if since == now {
+            self.without_source.lock().clear();
+        }
         if failures.replace((since, now)).is_none() {
             self.is_on.store(true, Ordering::Relaxed);
             tracing::error!(%group, %error, "messages are temporarily unreadable; they remain on disk and their delivery is delayed");
@@ -105,17 +110,18 @@ impl Reader {
         std::mem::take(&mut self.defects.reported.lock())
     }
 
-    /// Whether the system has refused to read for longer than a shortage takes.
+    /// Whether the system has refused to read for longer than a shortage takes, and other replicas may have the messages.
     pub fn is_cut_off(&self) -> bool {
         self.outage.is_on.load(Ordering::Relaxed)
             && self.outage.failures.lock().is_some_and(|(since, latest)| latest - since > OUTAGE_TIMEOUT)
+            && self.outage.without_source.lock().is_empty()
     }
 
-    /// Restarts the timeout of [`Self::is_cut_off`], because no other replica can supply the unreadable messages.
-    pub fn restart_outage_timeout(&self) {
-        if let Some((since, latest)) = self.outage.failures.lock().as_mut() {
-            *since = *latest;
-        }
+    /// Records whether the last repair of a file has found no other replica with its messages.
+    pub fn set_lacks_source(&self, file: FileId, lacks_source: bool) {
+        let mut files = self.outage.without_source.lock();
+        files.retain(|other| *other != file);
+        files.extend(lacks_source.then_some(file));
     }
 
     /// Reports work with the shard's files that failed, and is tried again.

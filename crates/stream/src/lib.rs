@@ -50,7 +50,7 @@ pub use error::ReadError;
 pub use filter::FilterSpec;
 pub use reader::{ChunkRef, OffsetSpec, Reader};
 pub use record::{Record, RecordBuilder};
-pub use repair::{Defect, Patched, Supply};
+pub use repair::{Defect, Patched, Supply, offset_after_chunks};
 pub use scrub::{Finding, Scrub};
 pub use start::STARTS_DIRECTORY;
 pub use stream::{Settings, Status, Stream};

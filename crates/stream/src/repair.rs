@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::io::{self, IoSlice};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::task::{Context, Poll, Waker};
@@ -109,8 +110,14 @@ pub enum Supply {
     Expired(u64),
     /// The chunk is corrupt or missing. The next chunk that may be intact starts at this offset.
     Corrupt(u64),
-    /// The replica has not written the offset yet, or cannot read it at present.
+    /// The replica has not written the offset yet.
     Unavailable,
+}
+
+/// The offset that follows the intact chunks at the start of `chunks`, if there are any.
+#[must_use]
+pub fn offset_after_chunks(mut chunks: &[u8]) -> Option<u64> {
+    std::iter::from_fn(|| take_intact(&mut chunks)).last().map(|(header, _)| header.next_offset())
 }
 
 impl Streams {
@@ -198,9 +205,32 @@ impl Stream {
         };
         self.repairs.report(self.id, offset);
         if defect.is_unreadable {
-            return Ok(Supply::Unavailable);
+            // From a replica that is catching up, any response would mean that it has no copy.
+            return Err(io::Error::other("the disk cannot read the chunk"));
         }
         Ok(Supply::Corrupt(self.chunk_after(&segment, offset).unwrap_or(end_offset).min(end_offset)))
+    }
+
+    /// The offsets that bad blocks hide in the segment of `offset`. [`Self::patch`] gives up this replica's copy of all of them.
+    ///
+    /// # Errors
+    /// The segment cannot be read for another reason.
+    pub fn unreadable_offsets(&self, offset: u64) -> io::Result<Vec<Range<u64>>> {
+        let mut ranges = Vec::new();
+        let Some(Extent { segment, end_offset, .. }) = self.extent_of(offset) else { return Ok(ranges) };
+        let mut first = segment.first_offset();
+        while first < end_offset {
+            if let Some(next) = offset_after_chunks(&self.intact_chunks(first)?).filter(|next| *next > first) {
+                first = next;
+                continue;
+            }
+            let end = self.chunk_after(&segment, first).unwrap_or(end_offset).clamp(first + 1, end_offset);
+            if self.find_defect(first)?.is_some_and(|defect| defect.is_unreadable) {
+                ranges.push(first..end);
+            }
+            first = end;
+        }
+        Ok(ranges)
     }
 
     /// The first offset of the next chunk in a segment that can be located after the corrupt chunk at `offset`.

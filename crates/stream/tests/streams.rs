@@ -710,7 +710,7 @@ fn a_bad_block_without_another_copy_is_neither_skipped_nor_reported_as_lost() {
     let mut reader = stream.reader(OffsetSpec::First, None).expect("no file is read");
     (0..2).for_each(|_| assert!(matches!(reader.next_chunk(), Err(ReadError::Io(_)))));
     assert!(stream.resolve(OffsetSpec::Timestamp(5)).is_err());
-    assert_eq!(stream.supply(0).expect("the file opens"), Supply::Unavailable);
+    assert!(stream.supply(0).is_err(), "a read error does not mean that the replica lacks the chunk");
     fs.clear_faults();
     assert!(read_all(&mut reader).into_iter().eq(0..600));
 }

@@ -330,6 +330,37 @@ fn a_stream_consumer_waits_for_replicas_that_respond_but_cannot_read_their_chunk
 }
 
 #[test]
+fn a_stream_repair_keeps_a_chunk_that_no_node_can_read_at_present() {
+    let Some(mut faults) = DiskFaults::new() else { return };
+    let cluster = cluster(&faults);
+    let places =
+        cluster.nodes().into_iter().zip([11, 13, 15]).flat_map(|(node, own)| {
+            [own, 17].map(|number| locate(&node.data_dir().join("streams"), ".segment", number))
+        });
+    Vec::from_iter(places).iter().for_each(|(path, offset)| faults.add_bad_block(path, *offset));
+    for node in cluster.nodes() {
+        node.ctl_fails(&["scrub"]);
+    }
+    faults.clear_bad_blocks();
+    cluster.nodes().into_iter().for_each(|node| assert_has_all(node, "stream", COUNT));
+}
+
+#[test]
+fn a_node_starts_if_a_read_error_ends_during_its_repair() {
+    let Some(mut faults) = DiskFaults::new() else { return };
+    let mut cluster = cluster(&faults);
+    let dir = cluster.node(2).data_dir();
+    cluster.stop(2);
+    faults.add_bad_block(&files(&dir.join("segments"), ".segment")[0], 0);
+    cluster.begin_to_start(2);
+    eventually("the node has a new identity", || dir.join("quarantine-1").exists());
+    faults.clear_bad_blocks();
+    cluster.start_missing();
+    cluster.is_whole();
+    assert_is_complete_source(&mut cluster, 2, COUNT);
+}
+
+#[test]
 fn a_catch_up_from_a_corrupt_source_does_not_wait_for_a_replaced_disk() {
     let mut cluster = Cluster::start_with(CONFIG);
     declare(cluster.node(1));

@@ -152,13 +152,13 @@ async fn move_messages(shards: &Arc<Shards>, shard_id: ShardId, file: FileId) {
     let is_complete = loop {
         let copied;
         (repair, copied) = copy_batch(repair, &reader, &fetcher).await;
+        if !matches!(copied, Ok(Copied::Batch)) {
+            reader.set_lacks_source(file, matches!(copied, Ok(Copied::NoSource)));
+        }
         match copied {
             Ok(Copied::Batch) => {}
             Ok(Copied::All) => break true,
-            Ok(Copied::NoSource) => {
-                reader.restart_outage_timeout();
-                break false;
-            }
+            Ok(Copied::NoSource) => break false,
             Err(error) => {
                 tracing::warn!(%error, "cannot repair corruption yet; retrying");
                 break false;

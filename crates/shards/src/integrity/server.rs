@@ -103,5 +103,5 @@ async fn read_chunks(shards: &Shards, shard_id: ShardId, id: QueueId, offset: u6
     }
     let Some(stream) = shards.store().streams().find(id.0) else { return Some(Supply::Unavailable) };
     let supply = blocking(move || stream.supply(offset)).await;
-    supply.inspect_err(|error| tracing::warn!(%error, "cannot read stream chunks for another node")).ok()
+    supply.inspect_err(|error| tracing::debug!(%error, "cannot read stream chunks for another node")).ok()
 }

@@ -9,9 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cluster::MemberId;
 use queue::QueueId;
 use replication::PeerRequest;
-use stream::{Defect, Patched, Stream, Supply};
+use stream::{Defect, Patched, Stream, Supply, offset_after_chunks};
 use topology::ShardId;
 
 use crate::context::integrity_state::Subject;
@@ -113,14 +114,12 @@ async fn patch_from_any_node(
     defect: Defect,
 ) -> io::Result<Option<Defect>> {
     let peers = shards.peers();
-    let request = [id, defect.offset, epoch_of_stream(shards, id)].map(u64::to_le_bytes).concat();
-    let (request, shard) = (PeerRequest::StreamChunks(request.into()), shard_of(shards, id));
-    let replicas = shard.map_or_else(|| peers.members(), |shard| possible_replicas(shards, shard));
+    let replicas = shard_of(shards, id).map_or_else(|| peers.members(), |shard| possible_replicas(shards, shard));
+    let sources: Vec<MemberId> = peers.connected().into_iter().filter(|member| replicas.contains(member)).collect();
     let fetcher = fetcher_of(shards, QueueId(id));
-    for member in peers.connected().into_iter().filter(|member| replicas.contains(member)) {
-        let response = tokio::time::timeout(FETCH_TIMEOUT, peers.request(member, request.clone())).await;
-        let Ok(Some(chunks)) = response else { continue };
-        match blocking(stream, move |stream| stream.patch(defect, &chunks)).await? {
+    for &member in &sources {
+        let Some(chunks) = request_chunks(shards, member, id, defect.offset).await else { continue };
+        match patch(shards, &sources, stream, defect, chunks).await? {
             Patched::Completely => return Ok(None),
             Patched::UpTo(rest) => return Ok(Some(rest)),
             Patched::Nothing => {}
@@ -131,7 +130,7 @@ async fn patch_from_any_node(
         _ if replicas.iter().all(|member| *member == peers.me()) => true,
         None => false,
         Some(fetcher) => match fetcher.chunks(QueueId(id), defect.offset).await {
-            Supply::Chunks { bytes, .. } => match blocking(stream, move |stream| stream.patch(defect, &bytes)).await? {
+            Supply::Chunks { bytes, .. } => match patch(shards, &sources, stream, defect, bytes).await? {
                 Patched::Completely => return Ok(None),
                 Patched::UpTo(rest) => return Ok(Some(rest)),
                 Patched::Nothing => true,
@@ -142,6 +141,43 @@ async fn patch_from_any_node(
     };
     let kind = if is_lost { NO_INTACT_COPY } else { io::ErrorKind::NotConnected };
     Err(io::Error::new(kind, format!("no connected node has an intact copy of offset {}", defect.offset)))
+}
+
+async fn request_chunks(shards: &Shards, member: MemberId, id: u64, offset: u64) -> Option<Vec<u8>> {
+    let request = [id, offset, epoch_of_stream(shards, id)].map(u64::to_le_bytes).concat();
+    let response = shards.peers().request(member, PeerRequest::StreamChunks(request.into()));
+    tokio::time::timeout(FETCH_TIMEOUT, response).await.ok()?
+}
+
+/// Writes fetched chunks. A segment with bad blocks is replaced for that, so `sources` must have all its unreadable chunks. A read
+/// error can be transient, and can hide the last intact copy.
+async fn patch(
+    shards: &Shards,
+    sources: &[MemberId],
+    stream: &Arc<Stream>,
+    defect: Defect,
+    chunks: Vec<u8>,
+) -> io::Result<Patched> {
+    if defect.is_unreadable && offset_after_chunks(&chunks).is_some() {
+        for mut range in blocking(stream, move |stream| stream.unreadable_offsets(defect.offset)).await? {
+            while !range.is_empty() {
+                range.start = end_of_supply(shards, sources, stream.id(), range.start).await?;
+            }
+        }
+    }
+    blocking(stream, move |stream| stream.patch(defect, &chunks)).await
+}
+
+/// The offset up to which one of the `sources` has supplied intact chunks from `offset` on.
+async fn end_of_supply(shards: &Shards, sources: &[MemberId], id: u64, offset: u64) -> io::Result<u64> {
+    for &member in sources {
+        let chunks = request_chunks(shards, member, id, offset).await.unwrap_or_default();
+        if let Some(end) = offset_after_chunks(&chunks).filter(|end| *end > offset) {
+            return Ok(end);
+        }
+    }
+    let text = format!("no connected node has an intact copy of offset {offset}, which is unreadable in the same file");
+    Err(io::Error::new(io::ErrorKind::NotConnected, text))
 }
 
 /// Answers the request of another node.
