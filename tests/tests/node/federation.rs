@@ -147,3 +147,48 @@ fn a_queue_takes_messages_from_upstream_only_for_consumers_that_wait() {
         there.ready("fed.q") > 1
     });
 }
+
+#[test]
+fn a_renamed_upstream_keeps_the_backlog_of_its_link() {
+    let (up, queue) = (Node::start(), "federation: fed.x -> down");
+    let mut there = Wire::open(&up);
+    there.call(exchange_declare("fed.x", "fanout").with(|m| m.durable = true));
+    let down = downstream(&up);
+    let mut here = Wire::open(&down);
+    here.call(queue_declare("q").with(|m| m.durable = true));
+    here.call(exchange_declare("fed.x", "fanout").with(|m| m.durable = true));
+    here.call(queue_bind("q", "fed.x", ""));
+    eventually("the link runs", || status(&down) == "running");
+    let set_second = |is_stopped: bool| {
+        let value = json!({"uri": up.url(), "reconnect-delay": 0.2, "stopped": is_stopped});
+        down.ctl_ok(&["set_parameter", "federation-upstream", "up2", &value.to_string()]);
+    };
+    set_second(true);
+    down.ctl_ok(&["clear_parameter", "federation-upstream", "up"]);
+    eventually("the first link has ended", || up.ctl_ok(&["list_connections", "-s", "user"]).lines().count() == 1);
+    there.publish("", queue, "waiting");
+    there.has_ready(queue, 1);
+    set_second(false);
+    here.has_ready("q", 1);
+}
+
+#[test]
+fn a_queue_link_leaves_messages_upstream_when_its_queue_is_deleted() {
+    let up = Node::start();
+    let down = downstream(&up);
+    let (mut there, mut admin) = (Wire::open(&up), Wire::open(&down));
+    for name in (0..3).map(|round| format!("fed.q{round}")) {
+        let mut here = Wire::open(&down);
+        there.call(queue_declare(&name).with(|m| m.durable = true));
+        here.call(queue_declare(&name).with(|m| m.durable = true));
+        here.call(consume(&name, "worker"));
+        there.publish("", &name, "first");
+        assert_eq!(here.delivery().text(), "first");
+        eventually("the upstream has the acknowledgement", || count(&up, &name) == 0);
+        admin.call(warrenmq_tests::methods::queue_delete(&name));
+        (0..10).for_each(|_| _ = there.publish("", &name, "later"));
+        let has_link = || up.ctl_ok(&["list_consumers", "-s", "queue_name"]).contains(&name);
+        eventually("the link has ended", || !has_link());
+        there.has_ready(&name, 10);
+    }
+}

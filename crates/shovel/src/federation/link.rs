@@ -18,7 +18,7 @@ use super::upstream::Upstream;
 use crate::client::{CHANNEL, Client};
 use crate::definition::AckMode;
 use crate::error::Error;
-use crate::host::{Binding, Host, Link, LinkKind};
+use crate::host::{Binding, Host, Job, Link, LinkKind};
 use crate::run::{NOT_FOUND, declare};
 use crate::status::{State, Status};
 use crate::transfer::{Orders, Outcome, Plan, Transfer};
@@ -53,7 +53,8 @@ pub(crate) async fn run(
     let plan = Plan {
         ack_mode: upstream.ack_mode,
         rewriting: received(&**host, link, upstream, &source),
-        is_mandatory: false,
+        // The upstream must keep its messages if the local queue is deleted.
+        is_mandatory: link.kind == LinkKind::Queue && upstream.ack_mode == AckMode::OnConfirm,
         limit: None,
         requeues: upstream.ack_mode != AckMode::NoAck,
         consumer_tag: upstream.consumer_tag.clone(),
@@ -260,13 +261,29 @@ async fn prepare_exchange(
     })))
 }
 
-/// Deletes what a link has left at the upstream, as nobody wants it any more.
+/// Whether a link that is still defined uses the same upstream queue, as it does after its upstream was renamed.
+fn is_shared(host: &dyn Host, link: &Link, upstream: &Upstream) -> bool {
+    let queues = |link: &Link, upstream: &Upstream| -> Vec<_> {
+        let broker = |uri: &Uri| uri.remote.as_ref().map(|remote| (remote.host.to_lowercase(), remote.port));
+        let queue = |uri: &Uri| (broker(uri), uri.vhost.clone(), queue_name(host, link, upstream, &uri.vhost));
+        upstream.uris.iter().map(queue).collect()
+    };
+    let own = queues(link, upstream);
+    host.assigned().iter().any(|assigned| match &assigned.job {
+        Job::Link(other) if other.kind == LinkKind::Exchange => {
+            Upstream::of(other).is_ok_and(|it| queues(other, &it).iter().any(|queue| own.contains(queue)))
+        }
+        _ => false,
+    })
+}
+
+/// Deletes the upstream queue and exchanges of a removed link.
 ///
 /// # Errors
 /// As [`run`].
 pub(crate) async fn clean_up(host: &Arc<dyn Host>, link: &Link) -> Result<(), Error> {
     let upstream = Upstream::of(link).map_err(Error::Impossible)?;
-    if link.kind == LinkKind::Queue || upstream.leaves_all {
+    if link.kind == LinkKind::Queue || upstream.leaves_all || is_shared(&**host, link, &upstream) {
         return Ok(());
     }
     let mut source = Client::open_any(&**host, &upstream.uris, "Federation link").await?;
