@@ -23,6 +23,8 @@ const IDLE_AFTER: Duration = Duration::from_secs(10);
 const UNUSED_AFTER: Duration = Duration::from_secs(10);
 /// The delay before a failed compaction is repeated.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
+/// The time between two attempts at a snapshot that releases files.
+const SNAPSHOT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The time between two searches for mostly dead segments, which cost more than other checks.
 const REWRITE_INTERVAL: Duration = Duration::from_secs(2);
 /// The compaction of a full log with little live data leaves this fraction of a log file free for snapshots.
@@ -40,6 +42,8 @@ pub struct LogKeeper {
     /// The log files whose compaction was requested last, and when.
     compacted: Option<(RangeInclusive<FileNumber>, Instant)>,
     rewritten: Instant,
+    /// When failed snapshots were last requested again.
+    repeated_snapshots: Instant,
     /// The segments that were mostly dead at the last check, with their numbers of live messages.
     due: FxHashMap<SegmentNumber, u64>,
     /// The end of the log at the last check. It has not moved since `quiet_since`.
@@ -61,6 +65,7 @@ impl LogKeeper {
             moving: Weak::new(),
             compacted: None,
             rewritten: now,
+            repeated_snapshots: now,
             due: FxHashMap::default(),
             last_inherited_file: end.0,
             keeps_copy_room: false,
@@ -93,6 +98,7 @@ impl LogKeeper {
         }
         self.keeps_copy_room = self.keep_copy_room();
         let is_idle = now.duration_since(self.quiet_since) >= IDLE_AFTER;
+        self.repeat_failed_snapshots(now);
         if self.moving.strong_count() > 0 {
             return;
         }
@@ -201,6 +207,18 @@ impl LogKeeper {
         // The other groups hold incoming transfers, which end by themselves.
         let is_shard = |id: &ShardId| id.index() < self.shards.table().shard_ids().len();
         for shard_id in groups.into_iter().filter_map(durable::group_shard).filter(is_shard) {
+            self.shards.table().send_to_replica(shard_id, ReplicaInput::MakeSnapshot);
+        }
+    }
+
+    /// A shard without entries in the log would store no further snapshot, and would keep its former files in use.
+    fn repeat_failed_snapshots(&mut self, now: Instant) {
+        if now < self.repeated_snapshots + SNAPSHOT_RETRY_INTERVAL {
+            return;
+        }
+        self.repeated_snapshots = now;
+        let failed = std::mem::take(&mut *self.shards.failed_snapshots.lock());
+        for shard_id in failed {
             self.shards.table().send_to_replica(shard_id, ReplicaInput::MakeSnapshot);
         }
     }

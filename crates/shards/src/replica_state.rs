@@ -332,6 +332,9 @@ impl ReplicaState {
         let Some(applied) = applied else {
             // The next snapshot releases the locations. The log keeper requests it, and must not wait for this one.
             self.snapshots.releasing.iter_mut().for_each(|(_, guard)| *guard = Guard::default());
+            if !self.snapshots.releasing.is_empty() {
+                self.context.failed_snapshots.lock().insert(self.id);
+            }
             return;
         };
         for (releases, _guard) in std::mem::take(&mut self.snapshots.releasing) {

@@ -236,32 +236,38 @@ fn the_control_socket_appears_when_it_can_be_created() {
     warrenmq_tests::eventually("the CLI reaches the node", || node.ctl(&["list_queues"]).status.success());
 }
 
-#[test]
-fn the_log_shrinks_again_after_a_snapshot_has_failed() {
+/// Makes the snapshot fail that follows a compaction. Returns `false` if that snapshot was faster than the test.
+fn frees_the_log_after_a_failed_snapshot() -> bool {
     let node = Node::start_with("message_log.file_size = 1MiB\nmessage_log.budget = 2MiB\n");
     let mut c = Wire::open(&node);
     c.call(queue_declare("quiet").with(|m| m.durable = true));
+    let shards = node.ctl_ok(&["list_shards", "-s", "shard", "queues"]);
+    let shard = shards.lines().find_map(|line| line.strip_suffix("\t1")).expect("one shard has the queue");
+    let [snapshot, temporary] = ["snapshot", "new"].map(|end| node.data_dir().join(format!("replica-{shard}.{end}")));
     let one_message = table([("x-max-length", AMQPValue::LongInt(1))]);
     c.call(queue_declare("bulk").with(|m| (m.durable, m.arguments) = (true, one_message)));
     c.call(confirm::Select::default());
     c.publish("", "quiet", "kept").all_confirmed(1..=1);
-    let mut tags = 2..;
-    let mut publish_bulk = || {
-        let tag = tags.next().expect("a number");
-        c.publish("", "bulk", vec![0; 500_000]).all_confirmed(tag..=tag);
+    let (first_file, mut tags) = (node.data_dir().join("log/00000000000000000001.log"), 2..);
+    let mut publish_until = |what, is_done: &dyn Fn() -> bool| {
+        eventually(what, || {
+            let tag = tags.next().expect("a number");
+            c.publish("", "bulk", vec![0; 50_000]).all_confirmed(tag..=tag);
+            is_done()
+        });
     };
-    // A snapshot fails if it cannot remove its temporary file.
-    let obstacles: Vec<_> = (0..12).map(|shard| node.data_dir().join(format!("replica-{shard}.new"))).collect();
-    obstacles.iter().for_each(|path| fs::create_dir(path).expect("a new directory"));
-    eventually("a snapshot fails after a compaction", || {
-        publish_bulk();
-        is_in_segments(&node) && node.log().contains("cannot write a shard snapshot")
-    });
-    // The segment exists shortly before the snapshot of its shard begins.
-    (0..20).for_each(|_| publish_bulk());
-    obstacles.iter().for_each(|path| fs::remove_dir(path).expect("the directory exists"));
-    let first_file = node.data_dir().join("log/00000000000000000001.log");
-    assert!(first_file.exists());
-    eventually("the oldest log file is deleted", || !first_file.exists());
+    // The compaction needs an earlier snapshot. The next one fails if it cannot remove its temporary file.
+    publish_until("the shard has a snapshot", &|| snapshot.exists() && fs::create_dir(&temporary).is_ok());
+    let has_failed = || node.log().contains("cannot write a shard snapshot");
+    publish_until("the messages are compacted", &|| is_in_segments(&node) && has_failed() || !first_file.exists());
+    let is_blocked = first_file.exists();
+    fs::remove_dir(&temporary).expect("the directory exists");
+    publish_until("the oldest log file is deleted", &|| !first_file.exists());
     assert_eq!(c.take_text("quiet").as_deref(), Some("kept"));
+    is_blocked
+}
+
+#[test]
+fn the_log_shrinks_again_after_a_snapshot_has_failed() {
+    assert!((0..20).any(|_| frees_the_log_after_a_failed_snapshot()), "no snapshot has failed");
 }

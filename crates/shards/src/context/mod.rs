@@ -9,6 +9,7 @@ pub(crate) mod places;
 mod queue_settings;
 pub(crate) mod remote_streams;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -21,7 +22,7 @@ use replication::{DataLoss, Groups, Membership, MetadataHandle, Peers, ShardTabl
 use runtime::{Failure, Mailbox, MessageMemory, background, clock};
 use rustc_hash::FxHashSet;
 use tokio::sync::oneshot;
-use topology::QueueRecord;
+use topology::{QueueRecord, ShardId};
 
 use self::body_cache::BodyCache;
 use self::dead_letter_sources::DeadLetterSources;
@@ -93,6 +94,8 @@ pub struct ShardContext {
     copied_bytes: AtomicU64,
     /// The number of backups that read the log and the segments. It stays locked while dead segments are deleted.
     pub(crate) pins: Mutex<usize>,
+    /// The shards whose failed snapshot was to release files. The log keeper requests another one.
+    pub(crate) failed_snapshots: Mutex<BTreeSet<ShardId>>,
     integrity: Integrity,
     do_clocks_disagree: AtomicBool,
 }
@@ -147,6 +150,7 @@ impl ShardContext {
             message_bytes_at_alarm: AtomicU64::new(NO_DISK_ALARM),
             copied_bytes: AtomicU64::new(0),
             pins: Mutex::new(0),
+            failed_snapshots: Mutex::default(),
             do_clocks_disagree: AtomicBool::new(false),
             integrity,
         }

@@ -202,31 +202,12 @@ impl Log {
         }
         let pool = &shared.pool;
         let _transit = pool.in_transit(leaving.iter().map(|file| u64::from(file.header.capacity)).sum());
-        let mut free = Vec::new();
+        let (mut free, mut result) = (Vec::new(), Ok(()));
+        // Only a restart finds these files again, so an error for one of them must not leave the others on the disk.
         for file in leaving {
-            shared.reading.lock().forget(file.number());
-            let capacity = file.header.capacity;
-            if file.is_damaged() {
-                let aside = free_name(&*shared.fs, &file.path, ASIDE)?;
-                match shared.fs.rename(&file.path, &aside) {
-                    Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
-                    renamed => renamed.map_err(StorageError::io("rename", &file.path))?,
-                }
-                tracing::warn!(file = %aside.display(), "quarantined a corrupt write-ahead log file that is no longer needed; unless it was repaired, check it with `warrenmq salvage` before you delete it");
-                continue;
-            }
-            // To be used again it has to be opened, for which there may be no descriptor left.
-            let name =
-                pool.name_for(capacity).filter(|_| !file.has_read_error() && !self.needs_space_to_copy(capacity));
-            let reused = name.and_then(|path| Some((path, shared.fs.open(&file.path).ok()?)));
-            match reused {
-                Some((path, open)) => {
-                    shared.fs.rename(&file.path, &path).map_err(StorageError::io("rename", &file.path))?;
-                    free.push(FreeFile::new(&*shared.fs, path, open, capacity, capacity));
-                }
-                None => {
-                    crate::remove_obsolete(&*shared.fs, &file.path).map_err(StorageError::io("remove", &file.path))?
-                }
+            match self.recycle_file(&file) {
+                Ok(reused) => free.extend(reused),
+                Err(error) => result = result.and(Err(error)),
             }
         }
         // Only when the old names are gone for good may the contents be overwritten.
@@ -234,7 +215,32 @@ impl Log {
         for file in free {
             pool.put_back(file);
         }
-        Ok(())
+        result
+    }
+
+    /// Quarantines, deletes or renames a file that has left the log. Returns it if it can be reused.
+    fn recycle_file(&self, file: &LogFile) -> Result<Option<FreeFile>, StorageError> {
+        let shared = &*self.shared;
+        shared.reading.lock().forget(file.number());
+        let capacity = file.header.capacity;
+        if file.is_damaged() {
+            let aside = free_name(&*shared.fs, &file.path, ASIDE)?;
+            match shared.fs.rename(&file.path, &aside) {
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+                renamed => renamed.map_err(StorageError::io("rename", &file.path))?,
+            }
+            tracing::warn!(file = %aside.display(), "quarantined a corrupt write-ahead log file that is no longer needed; unless it was repaired, check it with `warrenmq salvage` before you delete it");
+            return Ok(None);
+        }
+        // To be used again it has to be opened, for which there may be no descriptor left.
+        let is_reusable = |_: &_| !file.has_read_error() && !self.needs_space_to_copy(capacity);
+        let name = shared.pool.name_for(capacity).filter(is_reusable);
+        let Some((path, open)) = name.and_then(|path| Some((path, shared.fs.open(&file.path).ok()?))) else {
+            crate::remove_obsolete(&*shared.fs, &file.path).map_err(StorageError::io("remove", &file.path))?;
+            return Ok(None);
+        };
+        shared.fs.rename(&file.path, &path).map_err(StorageError::io("rename", &file.path))?;
+        Ok(Some(FreeFile::new(&*shared.fs, path, open, capacity, capacity)))
     }
 }
 
