@@ -78,7 +78,7 @@ pub fn inspect(settings: &Settings) -> Result<LocalCopy, StartError> {
     let options = storage::LogOptions { is_replicated: true, ..log_options(settings) };
     let (store, _, recovered) = Store::open(Arc::new(DiskFs), &settings.data_dir, options)?;
     if recovered.torn.is_some() {
-        replication::record_truncation(store.snapshots());
+        replication::record_truncation(&store);
     }
     let log = store.log();
     let mut groups = Vec::new();

@@ -70,7 +70,7 @@ impl Node {
         };
         let wanted = settings.cluster.clone().unwrap_or_else(|| ClusterSettings::alone(&settings.node_name));
         if recovered.torn.is_some() && wanted.has_links() {
-            replication::record_truncation(store.snapshots());
+            replication::record_truncation(&store);
         }
         crate::lone_data::prepare(&settings, &wanted, &store)?;
         Self::start_in_cluster(settings, &wanted, store, writer, admin_requests).map_err(StartError::of_replica)

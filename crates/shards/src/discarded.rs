@@ -73,10 +73,11 @@ fn name_file(queue: QueueId) -> String {
 pub fn save(
     context: &ShardContext,
     group: GroupId,
-    write: impl FnOnce(&Store) -> Result<(), StorageError> + Send + 'static,
+    write: impl Fn(&Store) -> Result<(), StorageError> + Send + 'static,
 ) {
     let (store, handle, runtime) = (Arc::clone(context.store()), context.groups().handle(group), Handle::current());
-    background::run(move || match write(&store) {
+    // The replica applies no removals until then, so it may use the reserve of a full disk.
+    background::run(move || match store.write_to_shorten(|| write(&store)) {
         Ok(()) => handle.superseded_saved(true),
         Err(error) => {
             tracing::error!(%group, %error, "cannot save data that the cluster lacks; this replica waits until it can");

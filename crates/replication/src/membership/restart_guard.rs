@@ -27,8 +27,8 @@ const ELECTION_MARGIN: Duration = Duration::from_secs(5);
 const LOG_AFTER: Duration = Duration::from_secs(2);
 
 /// Records that recovery has truncated the log, so that a further restart does not forget it.
-pub fn record_truncation(snapshots: &Snapshots) {
-    if let Err(error) = snapshots.store(TRUNCATED, &[]) {
+pub fn record_truncation(store: &durable::Store) {
+    if let Err(error) = store.write_to_shorten(|| store.snapshots().store(TRUNCATED, &[])) {
         tracing::warn!(%error, "cannot record the truncation of the write-ahead log");
     }
 }
