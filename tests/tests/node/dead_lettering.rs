@@ -417,7 +417,9 @@ fn a_dead_letter_keeps_its_bcc_keys_until_a_queue_replaces_its_routing_key() {
     for (queue, key) in [("first", None), ("second", None), ("third", Some("own")), ("fourth", None)] {
         let exchange = format!("after-{queue}");
         let mut arguments = table([("x-dead-letter-exchange", text(&exchange))]);
-        key.into_iter().for_each(|key| arguments.insert("x-dead-letter-routing-key".into(), text(key)));
+        if let Some(key) = key {
+            arguments.insert("x-dead-letter-routing-key".into(), text(key));
+        }
         c.call(exchange_declare(&exchange, "direct"));
         c.call(declare(queue, true, arguments));
     }

@@ -233,6 +233,9 @@ impl Mover {
             }
         };
         match reached {
+            Reached::Queues if is_duplicate.get() => {
+                Err("a deduplicating queue cannot take its own message again; the other destinations have a copy")
+            }
             _ if is_duplicate.get() => Err("a deduplicating queue cannot take its own message again"),
             Reached::Queues => Ok(()),
             _ => Err("the message is unroutable: no binding matches its routing key"),

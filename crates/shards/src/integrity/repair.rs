@@ -158,7 +158,7 @@ async fn move_messages(shards: &Arc<Shards>, shard_id: ShardId, file: FileId) {
         match copied {
             Ok(Copied::Batch) => {}
             Ok(Copied::All) => break true,
-            Ok(Copied::NoSource) => break false,
+            Ok(Copied::NoSource | Copied::Released) => break false,
             Err(error) => {
                 tracing::warn!(%error, "cannot repair corruption yet; retrying");
                 break false;
@@ -178,6 +178,8 @@ enum Copied {
     All,
     /// No connected replica has an intact copy at present.
     NoSource,
+    /// The queues have released the file meanwhile.
+    Released,
 }
 
 async fn copy_batch(mut repair: Repair, reader: &Reader, fetcher: &Fetcher) -> (Repair, Result<Copied, StorageError>) {
@@ -190,8 +192,7 @@ async fn copy_batch(mut repair: Repair, reader: &Reader, fetcher: &Fetcher) -> (
             let own_copy = if read.has_read_error { OwnCopy::MayBeIntact } else { OwnCopy::Absent };
             (read.messages, Remaining::new(read.unreadable), own_copy)
         }
-        // The queues have released the file meanwhile.
-        Err(StorageError::Gone { .. }) => return (repair, Ok(Copied::NoSource)),
+        Err(StorageError::Gone { .. }) => return (repair, Ok(Copied::Released)),
         Err(error) => return (repair, Err(error)),
     };
     while !unreadable.is_empty() {
