@@ -146,10 +146,11 @@ impl Admin {
         };
         let (me, connected) = (self.node.peers().me(), self.node.peers().connected());
         // A connected leader is not enough: it keeps its role for a moment after it has lost its majority.
-        let has_majority = |group| {
-            let configuration = membership.configuration(group);
-            let is_reachable = |voter| voter == me || connected.contains(&voter);
-            membership.has_quorum(group) && (configuration.is_empty() || configuration.quorum(is_reachable))
+        let has_majority = |group| match membership.configuration(group) {
+            unknown if unknown.is_empty() => membership.has_quorum(group),
+            // No leader has announced the shard, so these are only its assigned voters.
+            _ if durable::group_shard(group).is_some_and(|it| self.node.groups().configuration(it).is_none()) => false,
+            configuration => configuration.quorum(|voter| voter == me || connected.contains(&voter)),
         };
         if !self.groups().all(|group| has_majority(group) || is_elsewhere(group)) {
             let reason = crate::NotReady::ShardWithoutQuorum;

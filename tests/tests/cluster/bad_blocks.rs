@@ -338,9 +338,8 @@ fn a_stream_repair_keeps_a_chunk_that_no_node_can_read_at_present() {
             [own, 17].map(|number| locate(&node.data_dir().join("streams"), ".segment", number))
         });
     Vec::from_iter(places).iter().for_each(|(path, offset)| faults.add_bad_block(path, *offset));
-    for node in cluster.nodes() {
-        node.ctl_fails(&["scrub"]);
-    }
+    // Each scrub waits for its repairs to time out.
+    std::thread::scope(|scope| _ = cluster.nodes().map(|node| scope.spawn(move || node.ctl_fails(&["scrub"]))));
     faults.clear_bad_blocks();
     cluster.nodes().into_iter().for_each(|node| assert_has_all(node, "stream", COUNT));
 }

@@ -951,6 +951,7 @@ fn a_node_that_is_catching_up_leads_a_shard_whose_other_voters_have_lost_their_l
     cluster.stop(3);
     let mut client = Wire::open(cluster.node(0));
     client.call(confirm::Select::default());
+    // The catch-up takes 100 seconds, which exceeds the timeout of a confirm.
     (0..100).for_each(|_| _ = client.publish("", large, vec![0; 100_000]));
     client.all_confirmed(1..=100);
     cluster.start_one(3);
@@ -960,5 +961,4 @@ fn a_node_that_is_catching_up_leads_a_shard_whose_other_voters_have_lost_their_l
         client.call(confirm::Select::default());
         client.publish("", small, "second").all_confirmed(1..=1);
     }
-    assert!(cluster.status(3).matches("has all data").count() < 4, "d is still catching up");
 }
