@@ -241,9 +241,14 @@ fn frees_the_log_after_a_failed_snapshot() -> bool {
     let node = Node::start_with("message_log.file_size = 1MiB\nmessage_log.budget = 2MiB\n");
     let mut c = Wire::open(&node);
     c.call(queue_declare("quiet").with(|m| m.durable = true));
-    let shards = node.ctl_ok(&["list_shards", "--formatter", "json"]);
-    let shards: Vec<serde_json::Value> = serde_json::from_str(&shards).expect("JSON");
-    let shard = shards.iter().position(|shard| shard["queues"] == 1).expect("one shard has the queue");
+    let mut shard = None;
+    eventually("one shard has the queue", || {
+        let shards = node.ctl_ok(&["list_shards", "--formatter", "json"]);
+        let shards: Vec<serde_json::Value> = serde_json::from_str(&shards).expect("JSON");
+        shard = shards.iter().position(|shard| shard["queues"] == 1);
+        shard.is_some()
+    });
+    let shard = shard.expect("it was found");
     let [snapshot, temporary] = ["snapshot", "new"].map(|end| node.data_dir().join(format!("replica-{shard}.{end}")));
     let one_message = table([("x-max-length", AMQPValue::LongInt(1))]);
     c.call(queue_declare("bulk").with(|m| (m.durable, m.arguments) = (true, one_message)));
