@@ -933,32 +933,3 @@ fn a_restarted_node_does_not_forget_a_voter_of_a_lost_shard_whose_learner_runs()
         assert!(error.contains("was not removed"), "{error}");
     }
 }
-
-#[test]
-fn a_node_that_is_catching_up_leads_a_shard_whose_other_voters_have_lost_their_link() {
-    let config = format!("{FACTOR_3}catch_up.max_rate = 100KiB\n");
-    let (mut cluster, links) = Cluster::start_with_proxies(&config, |_| {});
-    await_placement(cluster.node(0), "abc", 3);
-    publish_to_all(cluster.node(0), QUEUES, "first");
-    join(&mut cluster, "d", &config, 0);
-    await_placement(cluster.node(0), "abcd", 3);
-    let queues = cluster.node(0).ctl_ok(&["list_queues", "name", "members", "--formatter", "json"]);
-    let queues: Vec<Value> = serde_json::from_str(&queues).expect("JSON");
-    let mut stored_on_d = queues.iter().filter(|queue| names(&queue["members"]).contains(&"d"));
-    let [large, small] = [(); 2].map(|()| stored_on_d.next().expect("d has several queues"));
-    let voters: Vec<usize> = names(&small["members"]).into_iter().map(number_of).filter(|it| *it != 3).collect();
-    let [large, small] = [large, small].map(|queue| queue["name"].as_str().expect("a name"));
-    cluster.stop(3);
-    let mut client = Wire::open(cluster.node(0));
-    client.call(confirm::Select::default());
-    // The catch-up takes 100 seconds, which exceeds the timeout of a confirm.
-    (0..100).for_each(|_| _ = client.publish("", large, vec![0; 100_000]));
-    client.all_confirmed(1..=100);
-    cluster.start_one(3);
-    links.sever(voters[0], voters[1]);
-    for voter in voters {
-        let mut client = Wire::open(cluster.node(voter));
-        client.call(confirm::Select::default());
-        client.publish("", small, "second").all_confirmed(1..=1);
-    }
-}

@@ -9,9 +9,8 @@
 //! nothing, and that peer lowers its reach too.
 //!
 //! A catch-up can saturate the connections of its node, and would delay all groups that the node leads. Such a node reports a reach
-//! that is lower by one, unless one of its groups has no other voter with its reach. A node that is still starting cannot serve its
-//! shards, so it always reports the lower reach. Nodes that start together then have equal reaches. A node that serves no clients also
-//! reports the lower reach.
+//! that is lower by one, unless no other node has its reach. A node that is still starting cannot serve its shards, so it always reports
+//! the lower reach. Nodes that start together then have equal reaches. A node that serves no clients also reports the lower reach.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -152,13 +151,8 @@ impl Node {
         let reached = members.iter().filter(|member| **member == self.me || self.peers.is_reachable(**member)).count();
         let reached = u8::try_from(reached).unwrap_or(u8::MAX);
         let can_replace = |peer: &MemberId| self.may_lead(*peer) && self.peers.reach(*peer) >= reached;
-        let has_replacement = |group: &Mutex<Group>| {
-            let group = group.lock();
-            let voters = &group.configuration().voters;
-            voters.len() == 1 || !voters.contains(&self.me) || voters.iter().any(can_replace)
-        };
-        let is_replaceable = || members.iter().any(can_replace) && self.groups.values().all(has_replacement);
-        let yields = self.is_starting || self.avoids_leadership || (self.is_catching_up() && is_replaceable());
+        let yields =
+            self.is_starting || self.avoids_leadership || (self.is_catching_up() && members.iter().any(can_replace));
         self.reach = reached.saturating_sub(yields.into()).max(NodeStatus::NOT_RECEIVING + 1);
         let is_outreached = members.iter().any(|member| self.peers.reach(*member) > self.reach);
         self.outreached_since = is_outreached.then(|| self.outreached_since.unwrap_or(now));
