@@ -263,11 +263,15 @@ pub(crate) async fn run(
     Ok(())
 }
 
-/// Takes a stopped node out of its cluster: it has to run for that, without clients.
+/// Removes a stopped node from its cluster. The broker runs for that, without clients. `cancelled` has no effect once the removal has begun.
 ///
 /// # Errors
-/// It cannot start, or there is no majority of the nodes.
-pub(crate) async fn leave_cluster(config: &Config, mut shutdown: Shutdown) -> anyhow::Result<Removal> {
+/// The broker cannot start, the cluster has no majority, or the command was cancelled.
+pub(crate) async fn leave_cluster(
+    config: &Config,
+    mut shutdown: Shutdown,
+    cancelled: impl Future<Output = ()>,
+) -> anyhow::Result<Removal> {
     let broker = Broker::start(settings(config)?)?;
     let no_majority = || {
         format!(
@@ -287,7 +291,17 @@ pub(crate) async fn leave_cluster(config: &Config, mut shutdown: Shutdown) -> an
             () = shutdown.requested() => anyhow::bail!("the node is shutting down"),
         }
     };
-    let left = left.await;
+    let cancelled = async {
+        cancelled.await;
+        if broker::is_leaving(&config.data_dir) {
+            std::future::pending::<()>().await;
+        }
+    };
+    let left = tokio::select! {
+        biased;
+        () = cancelled => Err(anyhow::anyhow!("the command was cancelled, so nothing was changed")),
+        left = left => left,
+    };
     broker.node().close().await;
     left?;
     Ok(match broker.node().membership().dismissal() {

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use broker::{Caller, FormerCluster};
-use tokio::sync::{Mutex, MutexGuard, watch};
+use tokio::sync::{Mutex, MutexGuard, oneshot, watch};
 use tokio::task::JoinHandle;
 
 pub(crate) use self::reload::Reloader;
@@ -193,7 +193,7 @@ impl Supervisor {
 
     /// Completes a reset that was interrupted. The data is kept, because it can have become the last copy since the command.
     async fn end_reset(&self) {
-        match self.leave().await.and_then(|_| self.retire("reset")) {
+        match self.leave(std::future::pending()).await.and_then(|_| self.retire("reset")) {
             Ok(_) => tracing::warn!("completed an interrupted reset; the node starts with no data"),
             Err(error) => tracing::error!(
                 "cannot complete an interrupted reset, because the node cannot leave its cluster: {error:#}"
@@ -509,11 +509,12 @@ impl Supervisor {
         Ok(state)
     }
 
-    /// Removes the node from its cluster and deletes its data. Returns a notice if the data was kept.
+    /// Removes the node from its cluster and deletes its data. Returns a notice if the data was kept. The removal does not begin after
+    /// the command's client has `disconnected`.
     ///
     /// # Errors
     /// The broker is running, a handover is pending, a majority of the cluster is unavailable, or the data cannot be deleted.
-    pub(crate) async fn reset(&self) -> Result<Option<String>, Refused> {
+    pub(crate) async fn reset(&self, disconnected: impl Future<Output = ()>) -> Result<Option<String>, Refused> {
         let mut state = self.lock_unless_starting().await?;
         let State::Stopped(stored) = &mut *state else { return Err(Refused::Running) };
         self.check_no_pending_handover()?;
@@ -528,7 +529,7 @@ impl Supervisor {
             None
         } else {
             // Each error names its own remedy. `force_reset` is none: this node can have the only copy of a queue, or a needed vote.
-            match self.leave().await.context("this node cannot leave its cluster")? {
+            match self.leave(disconnected).await.context("this node cannot leave its cluster")? {
                 Removal::Replicated => self.erase().map(|()| None)?,
                 Removal::Unreplicated => Some(self.retire("reset")?),
             }
@@ -575,11 +576,21 @@ impl Supervisor {
     }
 
     /// Removes the node from its cluster. The caller empties the data directory.
-    async fn leave(&self) -> anyhow::Result<Removal> {
+    async fn leave(&self, cancelled: impl Future<Output = ()>) -> anyhow::Result<Removal> {
         self.close_cli_listener().await;
         let (config, shutdown) = (self.effective_config(), self.shutdown.clone());
-        let ended = spawn_with_runtime(move |runtime| runtime.block_on(node::leave_cluster(&config, shutdown)));
-        let removal = ended.await.context("the broker panicked")??;
+        let (cancel, is_cancelled) = oneshot::channel::<()>();
+        let mut ended = spawn_with_runtime(move |runtime| {
+            runtime.block_on(node::leave_cluster(&config, shutdown, async { _ = is_cancelled.await }))
+        });
+        let ended = tokio::select! {
+            ended = &mut ended => ended,
+            () = cancelled => {
+                drop(cancel);
+                ended.await
+            }
+        };
+        let removal = ended.context("the broker panicked")??;
         if let Err(error) = broker::mark_left_cluster(&self.config.data_dir, true) {
             tracing::warn!(%error, "cannot record that this node has left its cluster");
         }

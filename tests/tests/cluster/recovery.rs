@@ -297,6 +297,18 @@ fn a_join_does_not_delete_data_that_was_moved_back_after_a_forced_reset() {
 }
 
 #[test]
+fn a_reset_that_has_timed_out_does_not_remove_the_node_later() {
+    let mut cluster = Cluster::start();
+    cluster.is_whole();
+    cluster.node(0).ctl_ok(&["stop_app"]);
+    (1..3).for_each(|number| cluster.kill(number));
+    assert_eq!(cluster.node(0).ctl_fails(&["reset", "--timeout", "1"]).0, 75);
+    cluster.start_missing();
+    cluster.node(0).ctl_ok(&["start_app"]);
+    cluster.is_whole();
+}
+
+#[test]
 fn a_reset_is_refused_while_a_handover_is_pending() {
     let cluster = Cluster::start();
     cluster.is_whole();

@@ -136,7 +136,7 @@ pub(super) async fn answer(
     match request.command.as_str() {
         "stop_app" => supervisor.stop().await.map(|_| Answer::Done).map_err(|error| failed(&error)),
         "start_app" => start_app(supervisor, disconnected).await,
-        "reset" => Ok(with_notice(audited(audit("node.reset"), supervisor.reset()).await?)),
+        "reset" => Ok(with_notice(audited(audit("node.reset"), supervisor.reset(disconnected)).await?)),
         "force_reset" => {
             Ok(with_notice(audited(audit("node.force_reset"), supervisor.force_reset(request.has("force"))).await?))
         }

@@ -231,7 +231,7 @@ impl Supervisor {
         // Commands report that the node is starting.
         self.phase.send_replace(Phase::Beginning);
         let _end = End(self.phase.clone());
-        if let Err(error) = self.leave().await {
+        if let Err(error) = self.leave(std::future::pending()).await {
             self.has_failed_to_leave.store(true, Ordering::Relaxed);
             tracing::error!("cannot leave the provisional cluster: {error:#}; restart this node to retry");
             return Ok(());
