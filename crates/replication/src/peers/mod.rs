@@ -35,9 +35,6 @@ use crate::timeouts::Timeouts;
 use crate::transport::Link;
 use crate::wire::NodeMessage;
 
-/// No flow control covers the updates of exchange state, so a slow link would otherwise queue them without a bound.
-const MAX_EXCHANGE_STATE_BACKLOG_BYTES: usize = 64 << 20;
-
 /// After a pause of this length, received events may be stale. A new leader waits only slightly longer for its forwarders.
 const SHORT_PAUSE: Duration = Duration::from_millis(200);
 /// This long after a pause, every task has processed its input from before the pause.
@@ -355,16 +352,13 @@ impl Peers {
         self.connected().into_iter().for_each(|member| self.send(member, message));
     }
 
-    /// Broadcasts new state of an exchange. `state` is called only if a node receives it. A node misses it while its link has a backlog of
-    /// `MAX_EXCHANGE_STATE_BACKLOG_BYTES`.
+    /// Broadcasts new state of an exchange. `state` is called only if a node is connected. A node misses it if its link is too slow.
     pub fn send_exchange_state(&self, vhost: &str, state: impl FnOnce() -> ExchangeState) {
-        let mut receivers = self.connected();
-        receivers
-            .retain(|it| self.link(*it).is_some_and(|link| link.user_backlog() < MAX_EXCHANGE_STATE_BACKLOG_BYTES));
-        if !receivers.is_empty() {
+        let links: Vec<_> = self.connected().into_iter().filter_map(|member| self.link(member)).collect();
+        if !links.is_empty() {
             let update = ExchangeStateSync::State { vhost: vhost.into(), state: state() };
-            let update = NodeMessage::ExchangeStateSync(update);
-            receivers.into_iter().for_each(|member| self.send(member, &update));
+            let parts = NodeMessage::ExchangeStateSync(update).encode();
+            links.iter().for_each(|link| link.send_optional(encode_user(parts.clone(), Class::User)));
         }
     }
 
