@@ -629,6 +629,23 @@ fn a_node_that_is_restored_from_before_the_others_joined_stops_and_they_continue
 }
 
 #[test]
+fn a_renamed_copy_of_a_running_node_stops() {
+    let mut cluster = Cluster::start();
+    cluster.is_whole();
+    (0..3).for_each(|number| cluster.kill(number));
+    let (original, directory) = (cluster.setup(0).clone(), tempfile::tempdir().expect("a directory"));
+    let original = Setup { data_dir: Some(directory.path().join("a")), ..original };
+    copy(&data_dir(&cluster, 0), &directory.path().join("a"));
+    let (original, address) = (Starting::begin(original), cluster.address(0).to_owned());
+    eventually("the original listens for peers", || std::net::TcpStream::connect(&address).is_ok());
+    cluster.rename(0, "x");
+    let refusal = Node::try_start(cluster.setup(0).clone()).err().expect("the copy does not start");
+    assert!(refusal.reason().contains("has a copy of the data directory of node a"), "{}", refusal.reason());
+    original.ctl(&["shutdown"]);
+    assert!(original.end().is_err(), "it has no majority");
+}
+
+#[test]
 fn a_node_with_the_archive_of_another_member_stops_and_names_it() {
     let mut cluster = Cluster::start();
     fill(cluster.node(0), 3);

@@ -348,14 +348,15 @@ impl Membership {
     /// Handles a running node that has this node's ID under another name. One of the two must stop, because they would share one vote.
     pub(crate) fn duplicate_found(&self, other: String) {
         let own = (self.peers.me(), self.peers.settings().name.as_str());
-        let is_namesake = |member: u64, name: &str| member != own.0.raw() && name == own.1;
+        // This node is the copy if it has the name of another member, or if the cluster knows its ID by the other node's name.
+        let shows_copy = |member: u64, name: &str| name == if member == own.0.raw() { other.as_str() } else { own.1 };
         let members = self.peers.member_records().clone();
         // The members are unknown until the log is applied.
-        let has_name_of_another_member = match members.is_empty() {
-            true => self.formation.founders().iter().any(|(member, name)| is_namesake(member.raw(), name)),
-            false => members.iter().any(|(member, node)| is_namesake(*member, &node.name)),
+        let is_copy = match members.is_empty() {
+            true => self.formation.founders().iter().any(|(member, name)| shows_copy(member.raw(), name)),
+            false => members.iter().any(|(member, node)| shows_copy(*member, &node.name)),
         };
-        if has_name_of_another_member {
+        if is_copy && other != own.1 {
             return self.dismiss_self(Dismissal::CopyOf(other));
         }
         tracing::error!(
