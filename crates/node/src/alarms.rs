@@ -483,7 +483,7 @@ impl Alarms {
         self.shards.set_log_of_others_full(others & LOG_FULL != 0);
         self.shards.set_clocks_disagree(self.driver.time().clock_status().uncertainty_ms > 0);
         if others & (LOG_FULL | DISK_HANGS) != 0 {
-            self.shards.groups().note_blocked_peer(DISK_HANGS);
+            self.shards.groups().note_blocked_peers(LOG_FULL, DISK_HANGS);
         }
         if others & LOG_FULL != 0 {
             self.shards.groups().watch_full_logs(self.shards.store().is_full(), LOG_FULL);

@@ -95,8 +95,9 @@ impl Node {
         self.peers.is_good(peer) && !self.clock_outliers.contains(&peer)
     }
 
-    /// Records that a peer's log is full, or that it is among those with a `frozen` disk. Call it periodically while that lasts.
-    pub fn note_blocked_peer(&mut self, frozen: BTreeSet<MemberId>, now: Duration) {
+    /// Records the peers with a `full` log and those with a `frozen` disk. Call it periodically while there are any.
+    pub fn note_blocked_peers(&mut self, full: &BTreeSet<MemberId>, frozen: BTreeSet<MemberId>, now: Duration) {
+        self.blocked_peers.extend(full.union(&frozen));
         (self.blocked_peer_at, self.frozen_peers) = (Some(now), frozen);
     }
 
@@ -107,12 +108,15 @@ impl Node {
 
     /// Whether a peer could lead, except that its disk is slow. A blocked peer reports a stall too, and could not store its vote.
     fn is_only_slow(&self, peer: MemberId) -> bool {
-        self.blocked_peer_at.is_none() && !self.peers.is_draining(peer) && self.peers.stalled().any(|it| it == peer)
+        !self.blocked_peers.contains(&peer)
+            && !self.peers.is_draining(peer)
+            && self.peers.stalled().any(|it| it == peer)
     }
 
     pub(super) fn watch_disk(&mut self, now: Duration) {
         self.blocked_peer_at.take_if(|at| now.saturating_sub(*at) > self.config.recovered_after);
         if self.blocked_peer_at.is_none() {
+            self.blocked_peers.clear();
             self.frozen_peers.clear();
         }
         let (mut is_full, mut late_by) = (false, Duration::ZERO);

@@ -133,8 +133,10 @@ pub struct Node {
     avoids_leadership: bool,
     /// When the disk was last found stalled. `None` after it has recovered.
     stalled_at: Option<Duration>,
-    /// The last call of [`Node::note_blocked_peer`]. `None` after the peer has recovered.
+    /// The last call of [`Node::note_blocked_peers`]. `None` after all peers have recovered.
     blocked_peer_at: Option<Duration>,
+    /// The peers that have had a full log or a frozen disk since `blocked_peer_at` was last `None`.
+    blocked_peers: BTreeSet<MemberId>,
     /// The peers with a frozen disk, as of `blocked_peer_at`.
     frozen_peers: BTreeSet<MemberId>,
     /// A write is so overdue that it may never complete.
@@ -190,6 +192,7 @@ impl Node {
             avoids_leadership: false,
             stalled_at: None,
             blocked_peer_at: None,
+            blocked_peers: BTreeSet::new(),
             frozen_peers: BTreeSet::new(),
             is_frozen: false,
             clock_outliers: BTreeSet::new(),

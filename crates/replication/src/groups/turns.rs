@@ -53,11 +53,12 @@ impl Groups {
         self.with_node(|node, now| shards.iter().for_each(|id| node.step_down_if_stalled(*id, &full, &connected, now)));
     }
 
-    /// See [`cluster::Node::note_blocked_peer`]. `frozen_alarm` is the bit by which a peer reports a frozen disk.
-    pub fn note_blocked_peer(&self, frozen_alarm: u8) {
-        let frozen = self.peers.list().into_iter().filter(|peer| peer.is_up && peer.alarms & frozen_alarm != 0);
-        let frozen = frozen.map(|peer| peer.member).collect();
-        self.with_node(|node, now| node.note_blocked_peer(frozen, now));
+    /// See [`cluster::Node::note_blocked_peers`]. The arguments are the bits by which a peer reports a full log and a frozen disk.
+    pub fn note_blocked_peers(&self, full_alarm: u8, frozen_alarm: u8) {
+        let peers = self.peers.list();
+        let [full, frozen] = [full_alarm, frozen_alarm]
+            .map(|alarm| peers.iter().filter(|it| it.is_up && it.alarms & alarm != 0).map(|it| it.member).collect());
+        self.with_node(|node, now| node.note_blocked_peers(&full, frozen, now));
     }
 
     /// The connected nodes, except those with a frozen disk.
