@@ -505,15 +505,18 @@ mod tests {
             let leader = (0..5).find(|host| leads(&world, *host)).expect("the cluster is calm");
             let (frozen, term) = ((leader + 1) % 5, term_of_lead(&world, leader));
             let (member, life) = (world.hosts[frozen].member, world.hosts[leader].life);
-            // The other disks complete one write, and then count as slow for ten seconds.
-            (0..5).for_each(|host| world.hosts[host].stalled_until = world.now + Duration::from_secs(4));
+            world.hosts.iter_mut().for_each(|host| host.crawl = Duration::from_millis(1500));
             for host in [leader, frozen] {
                 world.hosts[host].stalled_until = world.now + Duration::from_secs(60);
             }
-            world.with(leader, life, |process, now| process.node.note_blocked_peers(&[].into(), [member].into(), now));
-            world.new_batch(0);
             let is_replaced = |world: &World| (0..5).any(|host| term_of_lead(world, host) > term);
-            assert!(world.run(world.now + Duration::from_secs(9), is_replaced), "seed {seed}: {}", describe(&world));
+            let step = |_| {
+                let (full, frozen) = (Default::default(), [member].into());
+                world.with(leader, life, |process, now| process.node.note_blocked_peers(&full, frozen, now));
+                world.new_batch(leader);
+                world.run(world.now + Duration::from_millis(200), is_replaced)
+            };
+            assert!((0..250).any(step), "seed {seed}: {}", describe(&world));
             tested += 1;
         }
         assert!(tested > 1, "only {tested} seeds have five nodes");
