@@ -302,9 +302,12 @@ fn a_reset_that_has_timed_out_does_not_remove_the_node_later() {
     cluster.is_whole();
     cluster.node(0).ctl_ok(&["stop_app"]);
     (1..3).for_each(|number| cluster.kill(number));
+    let path = data_dir(&cluster, 0).join("identity");
+    let identity = std::fs::read(&path).expect("the node has an identity");
     assert_eq!(cluster.node(0).ctl_fails(&["reset", "--timeout", "1"]).0, 75);
     cluster.start_missing();
     cluster.node(0).ctl_ok(&["start_app"]);
+    assert!(std::fs::read(&path).is_ok_and(|now| now == identity), "the node has its data");
     cluster.is_whole();
 }
 
