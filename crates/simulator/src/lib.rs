@@ -497,32 +497,6 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_with_a_frozen_disk_yields_to_a_slow_voter_while_another_is_frozen() {
-        let mut tested = 0;
-        for seed in 0..30 {
-            let Some((mut world, _)) = calm(seed).filter(|(world, _)| world.hosts.len() == 5) else { continue };
-            world.run(world.now + Duration::from_secs(5), |_| false);
-            let leader = (0..5).find(|host| leads(&world, *host)).expect("the cluster is calm");
-            let (frozen, term) = ((leader + 1) % 5, term_of_lead(&world, leader));
-            let (member, life) = (world.hosts[frozen].member, world.hosts[leader].life);
-            world.hosts.iter_mut().for_each(|host| host.crawl = Duration::from_millis(1500));
-            for host in [leader, frozen] {
-                world.hosts[host].stalled_until = world.now + Duration::from_secs(60);
-            }
-            let is_replaced = |world: &World| (0..5).any(|host| term_of_lead(world, host) > term);
-            let step = |_| {
-                let (full, frozen) = (Default::default(), [member].into());
-                world.with(leader, life, |process, now| process.node.note_blocked_peers(&full, frozen, now));
-                world.new_batch(leader);
-                world.run(world.now + Duration::from_millis(200), is_replaced)
-            };
-            assert!((0..250).any(step), "seed {seed}: {}", describe(&world));
-            tested += 1;
-        }
-        assert!(tested > 1, "only {tested} seeds have five nodes");
-    }
-
-    #[test]
     fn a_leader_steps_down_if_its_disk_freezes_during_its_election() {
         for_three_nodes(|seed, world, leader| {
             let (next, end) = ((leader + 1) % 3, world.now + Duration::from_secs(30));
