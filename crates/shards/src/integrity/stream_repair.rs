@@ -159,9 +159,11 @@ async fn patch(
     chunks: Vec<u8>,
 ) -> io::Result<Patched> {
     if defect.is_unreadable && offset_after_chunks(&chunks).is_some() {
-        for mut range in blocking(stream, move |stream| stream.unreadable_offsets(defect.offset)).await? {
-            while !range.is_empty() {
-                range.start = end_of_supply(shards, sources, stream.id(), range.start).await?;
+        // One response can cover many ranges.
+        let mut supplied = 0;
+        for range in blocking(stream, move |stream| stream.unreadable_offsets(defect.offset)).await? {
+            while supplied < range.end {
+                supplied = end_of_supply(shards, sources, stream.id(), supplied.max(range.start)).await?;
             }
         }
     }
