@@ -109,7 +109,10 @@ fn a_follower_answers_with_what_the_leader_has_taken() {
         at_leader.publish(1, &[(number, "m")]);
         assert_eq!(at_follower.number(&Call::QueryPublisherSequence { reference: "p", stream: "s" }), number);
         at_leader.store_offset("app", "s", number);
-        assert_eq!(at_follower.number(&Call::QueryOffset { reference: "app", stream: "s" }), number);
+        let stored = at_follower.number(&Call::QueryOffset { reference: "app", stream: "s" });
+        // Storing an offset has no response, so the query can overtake it while the leader changes.
+        let has_moved = || cluster.node(0).log().contains("disk is slow; transferring leadership");
+        assert!(stored == number || has_moved(), "{stored} instead of {number}");
     }
 }
 
