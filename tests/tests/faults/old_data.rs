@@ -485,6 +485,19 @@ fn the_hidden_keys_of_a_message_are_restored() {
 }
 
 #[test]
+fn a_restored_message_with_only_a_bcc_header_keeps_its_keys_and_its_empty_table() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let data = directory.path().join("data");
+    unpack("only-bcc", "alone", &data);
+    let node = Node::start_as(Setup::on(&data));
+    let mut client = Wire::open(&node);
+    let message = client.get("q").expect("the queue has a message");
+    assert_eq!((message.text(), message.properties.headers()), ("blind", &Some(table([]))));
+    client.send(reject(message.method.delivery_tag, false));
+    client.has_ready("dead", 1);
+}
+
+#[test]
 fn an_incomplete_mqtt_session_is_reported_once() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let data = directory.path().join("data");
