@@ -639,7 +639,11 @@ fn a_renamed_copy_of_a_running_node_stops() {
     let (original, address) = (Starting::begin(original), cluster.address(0).to_owned());
     eventually("the original listens for peers", || std::net::TcpStream::connect(&address).is_ok());
     cluster.rename(0, "x");
-    let refusal = Node::try_start(cluster.setup(0).clone()).err().expect("the copy does not start");
+    // The copy knows its former address only if it has applied its log.
+    let mut renamed = cluster.setup(0).clone();
+    let flag = renamed.arguments.iter().position(|it| it == "--peers").expect("the node has peers");
+    renamed.arguments[flag + 1].push(format!(",a={address}"));
+    let refusal = Node::try_start(renamed).err().expect("the copy does not start");
     assert!(refusal.reason().contains("has a copy of the data directory of node a"), "{}", refusal.reason());
     original.ctl(&["shutdown"]);
     assert!(original.end().is_err(), "it has no majority");
