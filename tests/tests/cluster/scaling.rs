@@ -802,8 +802,8 @@ fn majority_of(shard: &Value) -> [usize; 2] {
 fn restored_copies_of_former_replicas_elect_no_leader() {
     let config = format!("{FACTOR_3}cluster.full_restart_timeout = 500\n");
     // The ready timeout also covers the time in which no leader may be elected.
-    let mut cluster =
-        Cluster::start_many(&vec![config; 5], |setup| setup.ready_timeout = Some(2 * warrenmq_tests::PATIENCE));
+    let ready_timeout = std::time::Duration::from_secs(60);
+    let mut cluster = Cluster::start_many(&vec![config; 5], |setup| setup.ready_timeout = Some(ready_timeout));
     let former = majority_of(&await_placement(cluster.node(0), "abcde", 3)[0]);
     let others: Vec<usize> = (0..5).filter(|number| !former.contains(number)).collect();
     let (observer, name) = (others[0], |number: usize| &"abcde"[number..=number]);
