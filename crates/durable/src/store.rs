@@ -71,8 +71,6 @@ pub struct Store {
     threads: Mutex<Option<LogThreads>>,
     accept_damage: bool,
     has_lost_log_entries: bool,
-    /// Whether the node had peers when it was opened.
-    is_replicated: bool,
     listener: Arc<Listener>,
     identity: Identity,
     _lock: Box<dyn Lock>,
@@ -161,7 +159,6 @@ impl Store {
             threads,
             accept_damage,
             has_lost_log_entries: accept_damage && (recovered.frames == 0 || !recovered.damage.is_empty()),
-            is_replicated,
             listener,
             identity,
             _lock: lock,
@@ -174,8 +171,8 @@ impl Store {
     /// # Errors
     /// No thread could be started.
     pub fn start(&self, writer: storage::Writer) -> std::io::Result<()> {
-        // From now on, a stream is restored only to a state that a leader has sent.
-        self.streams.set_may_discard_bad_blocks(self.is_replicated || self.accept_damage);
+        // On a running node, only the repair replaces a segment. It first asks the other replicas for the unreadable chunks.
+        self.streams.set_may_discard_bad_blocks(false);
         *self.threads.lock() = Some(LogThreads::start(self.log.clone(), writer, &AbortOnPanic::new())?);
         Ok(())
     }

@@ -27,6 +27,12 @@ impl Stream {
         self.restore_before(found, state, Tail::Truncate)
     }
 
+    /// Like [`Self::restore`], for sizes in `found` that include no chunk after `state`. A bad block then cannot hide the end of the
+    /// stream, and its segment is left to the repair, which first asks the other replicas for the unreadable chunks.
+    pub(crate) fn restore_with_known_end(&self, found: &[(Name, u64)], state: State) -> io::Result<()> {
+        self.restore_before(found, state, Tail::TruncateAtKnownEnd)
+    }
+
     /// See [`Streams::keep_found`](crate::Streams::keep_found).
     pub(crate) fn restore_all_chunks(self: &Arc<Self>, found: &[(Name, u64)], stored: State) -> io::Result<()> {
         self.restore(found, State { next_offset: ALL, ..stored.clone() })?;
@@ -94,6 +100,11 @@ impl Stream {
             (last.bytes, last.last_chunk) = (cut.end, cut.last_written);
             if next_offset == ALL {
                 next_offset = cut.next_offset;
+            } else if cut.has_unreadable_end {
+                // An append to a bad block would fail.
+                last.is_sealed = true;
+                let last_chunk = cut.last_chunk.filter(|_| cut.next_offset == next_offset);
+                self.repairs.report(self.id, last_chunk.unwrap_or(cut.next_offset));
             } else if cut.next_offset != next_offset {
                 let (stream, missing) = (self.id, next_offset.saturating_sub(cut.next_offset));
                 let path = self.files.segment(last.name);
@@ -122,6 +133,8 @@ impl Stream {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Tail {
     Truncate,
+    /// Like `Truncate`, but the caller's size of the segment is its end.
+    TruncateAtKnownEnd,
     Keep,
 }
 
@@ -134,12 +147,14 @@ struct Cut {
     last_written: Option<LastChunk>,
     places: u64,
     indexed_at: u64,
+    /// A bad block hides or contains the last chunk, and the file was not replaced.
+    has_unreadable_end: bool,
 }
 
 impl Stream {
     /// Cuts off what a segment has from an offset on. Only what is behind the last place that its index has before that is looked at.
     ///
-    /// Fails with a [`storage::StorageError`] inside if a bad block hides or contains the end, and its data must not be discarded.
+    /// Fails with a [`storage::StorageError`] inside if a bad block hides or contains an unknown end, and its data must not be discarded.
     fn cut(&self, last: &Segment, next_offset: u64, tail: Tail) -> io::Result<Cut> {
         let (files, path) = (&self.files, self.files.segment(last.name));
         let reader = match TolerantReader::open_with_retries(&*files.fs, &path, Some(last.bytes)) {
@@ -172,12 +187,15 @@ impl Stream {
         }
         // A truncation or an append makes the file system read the last block, and fails if that block is bad.
         reader.read_at(&mut [0; 1], cut.end - 1)?;
-        let ends_in_bad_block = tail == Tail::Truncate && reader.bad_block_in(cut.end - 1..cut.end).is_some();
+        let ends_in_bad_block = tail != Tail::Keep && reader.bad_block_in(cut.end - 1..cut.end).is_some();
         if let Some(error) = reader.bad_block().filter(|_| cut.next_offset != next_offset || ends_in_bad_block) {
-            if !self.repairs.may_discard_bad_blocks.load(Ordering::Relaxed) {
+            if tail == Tail::TruncateAtKnownEnd {
+                (cut.end, cut.last_written, cut.has_unreadable_end) = (last.bytes, None, true);
+            } else if self.repairs.may_discard_bad_blocks.load(Ordering::Relaxed) {
+                file = Replacement::begin(files, last.name, reader, cut.end)?.finish()?;
+            } else {
                 return Err(io::Error::other(error));
             }
-            file = Replacement::begin(files, last.name, reader, cut.end)?.finish()?;
         }
         (cut.places, cut.indexed_at) = (places.len() as u64, places.last().map_or(0, |place| place.position));
         if tail == Tail::Keep {

@@ -172,15 +172,22 @@ impl Stream {
     }
 
     fn end_staging(&self, staged: &mut Option<Staged>, state: State) -> io::Result<()> {
-        let added = staged.take().map(|staged| staged.segments).unwrap_or_default();
-        let found: Vec<(Name, u64)> = {
+        let (added, staged_end) = staged.take().map(|staged| (staged.segments, staged.next_offset)).unwrap_or_default();
+        let (found, is_end_known): (Vec<(Name, u64)>, bool) = {
             let mut view = self.view.lock();
             // Suspends retention, so that `restore` does not register a deleted segment again.
             view.copies += 1;
             let older = view.segments.iter().filter(|old| added.first().is_none_or(|first| old.name < first.name));
-            older.chain(&added).map(|segment| (segment.name, segment.bytes)).collect()
+            let is_discard = state.next_offset == view.next_offset;
+            let size = |segment: &Segment| {
+                let unstaged = view.segments.back().filter(|last| is_discard && last.name == segment.name);
+                (segment.name, unstaged.map_or(segment.bytes, |last| last.bytes))
+            };
+            let found = older.chain(&added).map(size).collect();
+            (found, is_discard || state.next_offset >= staged_end.max(view.next_offset))
         };
-        let restored = self.restore(&found, state);
+        let restored =
+            if is_end_known { self.restore_with_known_end(&found, state) } else { self.restore(&found, state) };
         self.end_copy();
         restored
     }

@@ -146,7 +146,7 @@ impl Streams {
         known.discard_staged()?;
         let old: Vec<Name> = known.view.lock().segments.iter().map(|segment| segment.name).collect();
         let found: Vec<(Name, u64)> = arrived.iter().map(|arrived| (arrived.name, arrived.bytes)).collect();
-        known.restore(&found, state)?;
+        known.restore_with_known_end(&found, state)?;
         for (number, Arrived { verified, .. }) in arrived.iter().enumerate() {
             // `restore` has checked the end of the last segment.
             let is_short = arrived.get(number + 1).is_some_and(|next| verified.next_offset < next.name.first_offset);

@@ -703,6 +703,34 @@ fn a_stream_is_not_continued_in_a_bad_block() {
 }
 
 #[test]
+fn a_catch_up_keeps_the_chunks_in_bad_blocks() {
+    // The last block contains the header of the small chunk, and only the end of the large one.
+    for (messages, is_committed) in [(10, true), (1000, true), (10, false)] {
+        let (fs, source) = (SimFs::new(1), replica(&SimFs::new(2), 1 << 20).of(7));
+        append(&source, messages, 6);
+        let streams = replica(&fs, 1 << 20);
+        let stream = streams.of(7);
+        let chunks = source.intact_chunks(600).expect("the disk works");
+        assert!(stream.stage(&chunks, false, 600 + messages).expect("there is space"));
+        let kept = if is_committed { &source } else { &stream };
+        let (state, bytes) = (kept.state(), kept.status().bytes);
+        for position in [0, bytes - 1] {
+            fs.add_bad_block(&segment_paths(&fs)[0], position);
+        }
+        let end = state.next_offset + 10;
+        let ended = if is_committed { stream.commit_staged(state) } else { stream.discard_staged() };
+        ended.expect("the end of the stream is known");
+        append(&stream, 10, 7);
+        assert_eq!(stream.status().segments, 2, "the stream continues in a new segment");
+
+        fs.clear_faults();
+        let empty_peer = open(&SimFs::new(3));
+        assert!(read_with_repairs(&streams, &empty_peer).into_iter().eq(0..end), "{messages}, {is_committed}");
+        assert!(from(&restart(&fs, &streams).of(7), OffsetSpec::First).into_iter().eq(0..end));
+    }
+}
+
+#[test]
 fn a_bad_block_without_another_copy_is_neither_skipped_nor_reported_as_lost() {
     let fs = SimFs::new(1);
     let stream = replica(&fs, 1 << 20).of(7);
