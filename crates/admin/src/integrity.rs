@@ -17,8 +17,9 @@ impl Admin {
     }
 
     /// Verifies all data files of this node, waits for the repairs, and reports the result.
-    pub async fn scrub(&self) -> Value {
-        let report = shards::scrub(self.node.shards(), REPAIR_TIMEOUT).await;
+    /// With `accepts_loss`, the repairs give up unreadable messages of which no other replica has an intact copy.
+    pub async fn scrub(&self, accepts_loss: bool) -> Value {
+        let report = shards::scrub(self.node.shards(), REPAIR_TIMEOUT, accepts_loss).await;
         let list = |is_repaired: bool| {
             let findings = report.findings.iter().filter(|finding| finding.repaired_at_ms.is_some() == is_repaired);
             let row = |finding: &Corruption| json!({"file": finding.file.to_string_lossy(), "detail": finding.detail});

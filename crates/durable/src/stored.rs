@@ -153,8 +153,8 @@ pub struct ReadMessages {
     pub messages: Vec<NewMessage>,
     /// The other messages.
     pub unreadable: Vec<Span>,
-    /// A read has met a bad block, so the unreadable messages are not known to be lost.
-    pub has_read_error: bool,
+    /// The files in which a read has met a bad block. Their unreadable messages are not known to be lost.
+    pub read_errors: Vec<FileId>,
 }
 
 impl Reader {
@@ -163,7 +163,7 @@ impl Reader {
     /// # Errors
     /// A file is temporarily unreadable, or compaction has moved the messages since they were located.
     pub fn read_stored(&self, located: &[Stored]) -> Result<ReadMessages, StorageError> {
-        let (mut messages, mut rest, mut has_read_error) = (Vec::new(), located, false);
+        let (mut messages, mut rest, mut read_errors) = (Vec::new(), located, Vec::new());
         while let Some(first) = rest.first() {
             // Adjacent runs of a segment are read together.
             let unmarked = |stored: &Stored| Chunk { marks: Marks::default(), ..stored.chunk };
@@ -176,14 +176,15 @@ impl Reader {
             let live = Span::list(together.iter().flat_map(|stored| stored.live.iter().copied()));
             let (records, defect) = self.read_records(first.queue, &chunk)?;
             if let Some(error) = defect {
-                self.report_corrupt(FileId::from_raw(chunk.file), &error);
-                has_read_error |= error.is_refusal();
+                let file = FileId::from_raw(chunk.file);
+                self.report_corrupt(file, &error);
+                read_errors.extend(error.is_refusal().then_some(file));
             }
             messages.extend(records.into_iter().filter(|record| Span::of(record).within(&live).next().is_some()));
         }
         let wanted = Span::list(located.iter().flat_map(|stored| stored.live.iter().copied()));
         let unreadable = Span::subtract(&wanted, &Span::list(messages.iter().map(Span::of)));
-        Ok(ReadMessages { messages, unreadable, has_read_error })
+        Ok(ReadMessages { messages, unreadable, read_errors })
     }
 
     /// Returns the intact records, and the error for the others.

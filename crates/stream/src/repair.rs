@@ -188,6 +188,14 @@ impl Stream {
     /// # Errors
     /// The segment is temporarily unreadable.
     pub fn supply(&self, offset: u64) -> io::Result<Supply> {
+        self.supply_or_report_loss(offset, false)
+    }
+
+    /// Like [`Self::supply`]. If `is_loss_accepted`, a chunk in a bad block is reported as corrupt.
+    ///
+    /// # Errors
+    /// The segment is temporarily unreadable.
+    pub fn supply_or_report_loss(&self, offset: u64, is_loss_accepted: bool) -> io::Result<Supply> {
         let bytes = match self.intact_chunks(offset) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             read => read?,
@@ -204,7 +212,7 @@ impl Stream {
             return Ok(Supply::Unavailable);
         };
         self.repairs.report(self.id, offset);
-        if defect.is_unreadable {
+        if defect.is_unreadable && !is_loss_accepted {
             // From a replica that is catching up, any response would mean that it has no copy.
             return Err(io::Error::other("the disk cannot read the chunk"));
         }
@@ -231,6 +239,14 @@ impl Stream {
             first = end;
         }
         Ok(ranges)
+    }
+
+    /// Gives up this replica's copy of the [unreadable offsets](Self::unreadable_offsets) in the segment of a defect.
+    ///
+    /// # Errors
+    /// The segment cannot be replaced.
+    pub fn discard_unreadable(&self, defect: Defect) -> io::Result<()> {
+        self.replace_segment(defect.segment)
     }
 
     /// The first offset of the next chunk in a segment that can be located after the corrupt chunk at `offset`.

@@ -1,4 +1,4 @@
-//! A block or inode that fails with EIO is corruption: a cluster repairs it, and a single node discards it only with `--accept-damage`.
+//! A block or inode that fails with EIO is corruption: a cluster repairs it. If no intact copy exists, only an operator discards it.
 
 use std::fs;
 use std::os::unix::fs::FileExt as _;
@@ -342,6 +342,47 @@ fn a_stream_repair_keeps_a_chunk_that_no_node_can_read_at_present() {
     std::thread::scope(|scope| _ = cluster.nodes().map(|node| scope.spawn(move || node.ctl_fails(&["scrub"]))));
     faults.clear_bad_blocks();
     cluster.nodes().into_iter().for_each(|node| assert_has_all(node, "stream", COUNT));
+}
+
+#[test]
+fn accept_loss_discards_only_the_messages_that_no_replica_can_read() {
+    const LOST: usize = 17;
+    const INTACT_ON_STOPPED_NODE: usize = 19;
+    let Some(mut faults) = DiskFaults::new() else { return };
+    let mut cluster = cluster(&faults);
+    let dirs = cluster.nodes().map(Node::data_dir);
+    cluster.stop(2);
+    let mut bad = Vec::new();
+    for part in ["segments", "streams"] {
+        for dir in &dirs[..2] {
+            bad.extend([LOST, INTACT_ON_STOPPED_NODE].map(|number| locate(&dir.join(part), ".segment", number)));
+        }
+        let (path, offset) = locate(&dirs[2].join(part), ".segment", LOST);
+        flip(&path, offset);
+    }
+    bad.iter().for_each(|(path, offset)| faults.add_bad_block(path, *offset));
+    // Each scrub waits for its repairs to time out.
+    let running = [cluster.node(0), cluster.node(1)];
+    std::thread::scope(|scope| {
+        _ = running.map(|node| scope.spawn(move || node.ctl_fails(&["scrub", "--accept-loss"])))
+    });
+    let problems = |node: &Node| String::from_utf8_lossy(&node.ctl(&["problems"]).stdout).into_owned();
+    let waiting = problems(cluster.node(0));
+    assert!(waiting.contains("--accept-loss") && !waiting.contains("may have lost messages"), "{waiting}");
+
+    cluster.start_one(2);
+    for name in NAMES {
+        let mut c = Wire::open(cluster.node(0));
+        c.call(qos(50));
+        let arguments = if name == "stream" { table([("x-stream-offset", text("first"))]) } else { table([]) };
+        c.call(basic::Consume { arguments, ..consume(name, "tag") });
+        for number in (0..COUNT).filter(|number| *number != LOST) {
+            let message = c.delivery();
+            assert!(message.text() == body(number), "message {number} of {name}");
+            c.send(ack(message.method.delivery_tag));
+        }
+    }
+    eventually("the loss is reported", || problems(cluster.node(0)).contains("may have lost messages"));
 }
 
 #[test]

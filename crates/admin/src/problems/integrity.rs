@@ -29,8 +29,10 @@ impl Admin {
                  To discard data that the disk cannot read, restart the node once with --accept-damage"
             }
             _ => {
-                "The node repairs the file from another replica. Start all nodes that are down, and check the disk. If the other nodes \
-                 are still catching up from this one, keep its data directory, and see \"Read errors\" in docs/data-integrity.md. A stream \
+                "The node repairs the file from another replica. Start all nodes that are down, and check the disk. If a read error \
+                 is permanent and the repair does not finish, keep the data directory, and run `warrenmq ctl scrub --accept-loss` on each \
+                 node that reports a read error. That discards the unreadable messages of which no replica has an intact copy; see \
+                 \"Read errors\" in docs/data-integrity.md. A stream \
                  chunk that is corrupt on all replicas stays listed until retention removes it"
             }
         };

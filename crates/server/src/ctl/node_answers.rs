@@ -127,7 +127,7 @@ pub(super) async fn answer(admin: &Admin, app: &App, request: &Request) -> Resul
             admin.forget_logins();
             Ok(Answer::Done)
         }
-        "scrub" => Ok(Answer::Value(admin.scrub().await)),
+        "scrub" => Ok(Answer::Value(admin.scrub(request.has("accept-loss")).await)),
         "log_tail" => tail(app, request).await,
         other => Err(unknown(other)),
     }

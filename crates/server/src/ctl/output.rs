@@ -295,7 +295,7 @@ impl Call<'_> {
             "report" => return report::report(node, line, response_timeout),
             // The duration grows with the data, so there is no default timeout.
             "scrub" => {
-                let answer = node.ask("scrub", &[], &json!({}), timeout.filter(|timeout| !timeout.is_zero()));
+                let answer = node.ask("scrub", &[], &json!(line.options), timeout.filter(|timeout| !timeout.is_zero()));
                 return answer.map_or_else(|error| self.unanswered(node, error), |answer| self.show(node, answer));
             }
             "check_if_node_is_quorum_critical" => {

@@ -1,7 +1,7 @@
 //! The shared state of scrubbing, repair and catch-up: the known corruption, the limits and the counters.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -71,6 +71,8 @@ pub struct Corruption {
     pub repaired_at_ms: Option<u64>,
     /// The offset of the bad block, if the finding is a read error in a write-ahead log file or a queue segment.
     pub bad_block: Option<u64>,
+    /// An operator has declared the read errors of the file permanent. They then count as corruption.
+    pub is_loss_accepted: bool,
 }
 
 /// Counters since the start of the node.
@@ -196,7 +198,8 @@ impl Integrity {
         }
         tracing::error!(file = %file.display(), detail, "found corruption in stored data");
         let (detail, found_at_ms) = (detail.to_owned(), clock::system_ms());
-        let corruption = Corruption { file, detail, found_at_ms, repaired_at_ms: None, bad_block };
+        let corruption =
+            Corruption { file, detail, found_at_ms, repaired_at_ms: None, bad_block, is_loss_accepted: false };
         state.open.insert(subject, corruption);
         state.counts.found += 1;
         self.new_finding.notify_one();
@@ -233,6 +236,30 @@ impl Integrity {
         if let Some(Corruption { file, detail, .. }) = released.filter(|_| matches!(subject, Subject::Messages(_))) {
             self.record_loss(format!("{} was released without a repair: {detail}", file.display()));
         }
+    }
+
+    /// Declares the read errors in the file of a finding permanent, until the finding ends or the node restarts.
+    pub(crate) fn accept_loss(&self, subject: &Subject) {
+        if let Some(finding) = self.state.lock().open.get_mut(subject) {
+            tracing::warn!(file = %finding.file.display(), "an operator has accepted the loss of unreadable messages");
+            finding.is_loss_accepted = true;
+        }
+    }
+
+    /// Whether a read error in any of these log files or queue segments can be transient.
+    pub(crate) fn may_be_transient(&self, read_errors: &[FileId]) -> bool {
+        let state = self.state.lock();
+        read_errors.iter().any(|file| state.open.get(&Subject::Messages(*file)).is_none_or(|it| !it.is_loss_accepted))
+    }
+
+    /// Whether an operator has declared the read errors of a stream segment permanent.
+    pub(crate) fn is_loss_accepted(&self, segment: &Path) -> bool {
+        self.state.lock().open.values().any(|it| it.is_loss_accepted && it.file == segment)
+    }
+
+    /// Ends the acceptance for a stream segment that has no bad blocks any more. Its findings can remain until retention.
+    pub(crate) fn end_acceptance(&self, segment: &Path) {
+        self.state.lock().open.values_mut().filter(|it| it.file == segment).for_each(|it| it.is_loss_accepted = false);
     }
 
     pub(crate) fn open_findings(&self) -> BTreeMap<Subject, Corruption> {

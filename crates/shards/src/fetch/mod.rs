@@ -196,7 +196,7 @@ impl Fetcher {
 /// What a node has of the messages that it fetches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OwnCopy {
-    /// It lacks them, or their checksums fail.
+    /// It lacks them, their checksums fail, or an operator has declared their read error permanent.
     Absent,
     /// A read error hides them. It can be transient, so the messages are not lost even if no other replica has them.
     MayBeIntact,

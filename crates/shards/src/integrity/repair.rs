@@ -189,7 +189,8 @@ async fn copy_batch(mut repair: Repair, reader: &Reader, fetcher: &Fetcher) -> (
     }
     let (mut messages, mut unreadable, own_copy) = match blocking(move || local.read_stored(&batch)).await {
         Ok(read) => {
-            let own_copy = if read.has_read_error { OwnCopy::MayBeIntact } else { OwnCopy::Absent };
+            let may_be_intact = fetcher.context.integrity().may_be_transient(&read.read_errors);
+            let own_copy = if may_be_intact { OwnCopy::MayBeIntact } else { OwnCopy::Absent };
             (read.messages, Remaining::new(read.unreadable), own_copy)
         }
         Err(StorageError::Gone { .. }) => return (repair, Ok(Copied::Released)),

@@ -49,11 +49,20 @@ pub(crate) async fn run(shards: Arc<Shards>) {
 }
 
 /// Verifies all data of this node without a rate limit, and then waits up to `repair_timeout` for the repairs.
-pub async fn scrub(shards: &Arc<Shards>, repair_timeout: Duration) -> ScrubReport {
+///
+/// With `accepts_loss`, the read errors in the affected files count as corruption. The repair then gives up the unreadable messages of
+/// which no other replica has an intact copy.
+pub async fn scrub(shards: &Arc<Shards>, repair_timeout: Duration, accepts_loss: bool) -> ScrubReport {
     let integrity = shards.integrity();
     let _exclusive = integrity.requested_scrub.lock().await;
     let started_ms = clock::system_ms();
     let Pass { bytes, errors, .. } = Pass::run(shards, 0).await;
+    if accepts_loss {
+        let has_messages = |it: &Subject| matches!(it, Subject::Messages(_) | Subject::Stream { .. });
+        for subject in integrity.open_subjects().into_iter().filter(|it| has_messages(it) && can_repair(shards, it)) {
+            integrity.accept_loss(&subject);
+        }
+    }
     integrity.new_finding.notify_one();
     let scrubbed_at = Instant::now();
     while integrity.open_subjects().iter().any(|it| can_repair(shards, it)) && scrubbed_at.elapsed() < repair_timeout {

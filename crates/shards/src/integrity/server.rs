@@ -76,9 +76,9 @@ async fn read_messages(shards: &Shards, shard_id: ShardId, spans: &[Span]) -> Op
         })
     };
     let ((located, rest), reader) = locate(spans, RESPONSE_BYTES)?;
-    let ReadMessages { mut messages, unreadable, has_read_error } =
+    let ReadMessages { mut messages, unreadable, read_errors } =
         blocking(move || reader.read_stored(&located)).await.ok()?;
-    if let Some(first) = unreadable.first().filter(|_| has_read_error) {
+    if let Some(first) = unreadable.first().filter(|_| shards.integrity().may_be_transient(&read_errors)) {
         // The requester drops a message that all replicas report as unreadable, but a read error can be transient.
         // The response therefore ends before that message, and the requester asks another replica for it.
         messages.retain(|message| Span::of(message) < *first);
@@ -102,6 +102,7 @@ async fn read_chunks(shards: &Shards, shard_id: ShardId, id: QueueId, offset: u6
         return Some(Supply::Expired(u64::MAX));
     }
     let Some(stream) = shards.store().streams().find(id.0) else { return Some(Supply::Unavailable) };
-    let supply = blocking(move || stream.supply(offset)).await;
+    let is_loss_accepted = stream.path_of(offset).is_some_and(|path| shards.integrity().is_loss_accepted(&path));
+    let supply = blocking(move || stream.supply_or_report_loss(offset, is_loss_accepted)).await;
     supply.inspect_err(|error| tracing::debug!(%error, "cannot read stream chunks for another node")).ok()
 }

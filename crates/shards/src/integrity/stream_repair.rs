@@ -63,12 +63,57 @@ async fn repair(shards: &Shards, id: u64, stream: &Arc<Stream>, offset: u64) -> 
         shards.integrity().forget(&subject);
         return Ok(());
     }
-    shards.integrity().found(subject.clone(), path, &describe_chunk(first, defect.is_unreadable));
+    shards.integrity().found(subject.clone(), path.clone(), &describe_chunk(first, defect.is_unreadable));
+    if shards.integrity().is_loss_accepted(&path) {
+        discard_unreadable_chunks(shards, stream, defect).await?;
+        shards.integrity().end_acceptance(&path);
+        defect.is_unreadable = false;
+    }
     while let Some(rest) = patch_from_any_node(shards, id, stream, defect).await? {
         defect = rest;
     }
     tracing::warn!(stream = id, offset = first, "repaired corrupt or missing stream chunks from another node");
     shards.integrity().resolved(&subject);
+    Ok(())
+}
+
+/// Replaces a segment whose read errors an operator has declared permanent. For each unreadable chunk, one replica must supply it,
+/// or all other replicas must report that they have no intact copy.
+async fn discard_unreadable_chunks(shards: &Shards, stream: &Arc<Stream>, defect: Defect) -> io::Result<()> {
+    let ranges = blocking(stream, move |stream| stream.unreadable_offsets(defect.offset)).await?;
+    if ranges.is_empty() {
+        return Ok(());
+    }
+    let id = QueueId(stream.id());
+    let fetcher = fetcher_of(shards, id).ok_or(io::ErrorKind::NotConnected)?;
+    let (mut offset, mut lost, mut first_lost) = (0_u64, 0_u64, None);
+    for range in ranges {
+        offset = range.start.max(offset);
+        while offset < range.end {
+            let next = match fetcher.chunks(id, offset).await {
+                Supply::Chunks { bytes, .. } => offset_after_chunks(&bytes),
+                Supply::Expired(first) => Some(first),
+                Supply::Corrupt(next) => {
+                    lost += next.min(range.end).saturating_sub(offset);
+                    first_lost = first_lost.or(Some(offset));
+                    Some(next.min(range.end))
+                }
+                Supply::Unavailable => None,
+            };
+            let Some(next) = next.filter(|next| *next > offset) else {
+                let text = format!("a replica has not reported whether it has an intact copy of offset {offset}");
+                return Err(io::Error::new(io::ErrorKind::NotConnected, text));
+            };
+            offset = next;
+        }
+    }
+    blocking(stream, move |stream| stream.discard_unreadable(defect)).await?;
+    if let Some(offset) = first_lost {
+        tracing::error!(stream = id.0, offset, messages = lost, "messages are corrupt on every replica and are lost");
+        let loss =
+            format!("At least {lost} messages of a stream are corrupt on every replica, from offset {offset} on");
+        shards.integrity().record_loss(loss);
+    }
     Ok(())
 }
 

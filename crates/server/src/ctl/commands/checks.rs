@@ -196,10 +196,10 @@ const CHECKS: &[Command] = &[
     query("discover_peers", "", 0, 0, "Lists the nodes of the cluster", "Discovering peers nodes ..."),
     query(
         "scrub",
-        "",
+        "[--accept-loss]",
         0,
         0,
-        "Verifies all data files of the node now, and repairs corruption from other nodes",
+        "Verifies all data files of the node now, and repairs corruption from other nodes; --accept-loss discards unreadable messages that no replica has",
         "Verifying the stored data of node {node} ...",
     ),
     query(
