@@ -46,7 +46,7 @@ pub(crate) enum Availability {
     Running,
     /// A majority is connected and has no leader yet.
     Electing,
-    /// No leader can be elected.
+    /// No majority can elect a leader or store an entry.
     Minority,
     /// The queues are in the memory of a node that is down.
     OwnerDown,
@@ -136,6 +136,7 @@ impl Admin {
 /// The availability of the shard at a place from [`Admin::places`].
 pub(crate) fn availability(place: &Place) -> Availability {
     match &place.leader {
+        _ if place.needs_frozen_disk => Availability::Minority,
         Some(_) => Availability::Running,
         None if place.online.len() * 2 > place.voter_count => Availability::Electing,
         None if place.voter_count > 1 => Availability::Minority,

@@ -353,7 +353,7 @@ impl Admin {
             "segments" => of_stream(|status| Some(status.segments)),
             "committed_offset" => of_stream(|status| status.next_offset.checked_sub(1)),
             "state" => match availability(place) {
-                _ if counts.is_some() => "running".into(),
+                _ if counts.is_some() && !place.needs_frozen_disk => "running".into(),
                 Availability::Running => "running".into(),
                 Availability::Minority => "minority".into(),
                 Availability::Electing | Availability::OwnerDown => "down".into(),

@@ -202,15 +202,17 @@ impl Admin {
     fn obstacle_to_moves(&self, shards: &[ShardId]) -> Option<String> {
         let membership = self.node.membership();
         let (available, lost): (Vec<ShardId>, Vec<ShardId>) =
-            shards.iter().copied().partition(|shard| membership.has_quorum(shard_group(*shard)));
+            shards.iter().copied().partition(|shard| membership.has_writable_quorum(shard_group(*shard)));
         if available.is_empty() {
-            return lost.first().map(|shard| format!("shard {shard} has no majority. Start the nodes that are down"));
+            return lost.first().map(|shard| {
+                format!("shard {shard} has no majority. Start the nodes that are down, and repair any frozen disk")
+            });
         }
         // A move of any shard can free space.
         let map = membership.shard_map();
         let is_moving = |shard| {
             map.partial_record(shard).is_some_and(|record| record.next != record.replicas)
-                && membership.has_quorum(shard_group(shard))
+                && membership.has_writable_quorum(shard_group(shard))
         };
         let shortage = self.space_shortage(&available).filter(|it| it.shards == available.len())?;
         (!self.node.shards().table().shard_ids().any(is_moving))

@@ -26,10 +26,10 @@ pub(crate) async fn monitor_outages(shards: Arc<Shards>, connections: Arc<Connec
         tokio::time::sleep(CHECK_INTERVAL).await;
         let (now, mut unavailable) = (peers.now(), Vec::new());
         // Without the metadata, the node has no working shard to protect. Its publishes all wait, and the memory alarm limits them.
-        let is_serving = shards.membership().has_quorum(METADATA);
+        let is_serving = shards.membership().has_writable_quorum(METADATA);
         for shard in table.shard_ids() {
             let slot = table.durable_slot(shard);
-            if !is_serving || shards.membership().has_quorum(shard_group(shard)) {
+            if !is_serving || shards.membership().has_writable_quorum(shard_group(shard)) {
                 lost_at.remove(&slot);
             } else if now.saturating_sub(*lost_at.entry(slot).or_insert(now)) >= timeout {
                 unavailable.push(slot);

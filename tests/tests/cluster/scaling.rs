@@ -1,7 +1,9 @@
 //! Shards on subsets of nodes: growing, shrinking, replacing a node, recovering a shard, added shards and the standby.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::process::Command;
+use std::time::Duration;
 
 use amq_protocol::protocol::confirm;
 use amq_protocol::types::AMQPValue;
@@ -12,8 +14,8 @@ use warrenmq_tests::disk::SmallDisk;
 use warrenmq_tests::http::{Http, WITH_API};
 use warrenmq_tests::methods::{ack, consume, queue_bind, queue_declare, reject, table, text};
 use warrenmq_tests::node::binary;
-use warrenmq_tests::power::skipped;
-use warrenmq_tests::{Node, Setup, Wire, With, eventually};
+use warrenmq_tests::power::{Failure, environment, shim, skipped};
+use warrenmq_tests::{Node, Setup, Wire, With, eventually, eventually_within};
 
 /// Twelve shards keep the tests short.
 const FACTOR_3: &str = "cluster.replication_factor = 3\ncluster.shards = 12\n";
@@ -442,6 +444,56 @@ fn a_listing_completes_if_a_shard_loses_its_majority_meanwhile() {
     let [first, second] = [0, 1].map(|at| outage.cluster.node(outage.killed[at]));
     let list = || outage.node().ctl_ok(&["list_queues", "name", "messages"]);
     assert!(first.freeze_while(|| second.freeze_while(list)).contains(&outage.working));
+}
+
+/// Covers the ten seconds after which a disk counts as frozen, and the moves that follow.
+const FROZEN_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// A node's syncs hang while this file exists.
+fn freeze_file(setup: &Setup) -> PathBuf {
+    setup.data_dir.as_ref().expect("it is set").with_extension("frozen")
+}
+
+/// Starts five nodes whose disks have a [`freeze_file`], with one queue per shard.
+fn start_with_freezable_disks() -> Option<Cluster> {
+    let shim = shim()?;
+    let cluster = Cluster::start_many(&vec![format!("{FACTOR_3}{WITH_API}"); 5], |setup| {
+        let failure = Failure { after: 0, seed: 1, some: false, delay_us: 0, lies: false };
+        let (data, file) = (setup.data_dir.as_ref().expect("it is set"), freeze_file(setup));
+        setup.environment = environment(shim, data, &data.with_extension("attic"), &failure);
+        setup.environment.push(("PF_HANG_SYNC".into(), file.into()));
+    });
+    await_placement(cluster.node(0), "abcde", 3);
+    publish_to_all(cluster.node(0), QUEUES, "first");
+    Some(cluster)
+}
+
+#[test]
+fn a_shard_with_a_frozen_and_a_stopped_voter_is_reported_and_gets_no_new_queues() {
+    let Some(mut cluster) = start_with_freezable_disks() else { return };
+    let queue = Http::of(cluster.node(0)).get("/api/queues/%2F/q0");
+    let voters: Vec<usize> = names(&queue["members"]).into_iter().map(number_of).collect();
+    let file = freeze_file(cluster.setup(voters[0]));
+    std::fs::write(&file, "").expect("the directory exists");
+    publish_to_all(cluster.node(voters[2]), QUEUES, "second");
+    cluster.kill(voters[1]);
+    let node = cluster.node(voters[2]);
+    eventually_within(FROZEN_TIMEOUT, "the shard is reported", || {
+        String::from_utf8_lossy(&node.ctl(&["problems"]).stdout).contains("are down or have a frozen disk")
+    });
+    let http = Http::of(node);
+    let is_in_minority = || http.get("/api/queues/%2F/q0")["state"] == "minority";
+    eventually("the queue is in a minority", is_in_minority);
+    let mut client = Wire::open(node);
+    client.call(confirm::Select::default());
+    for number in 0..QUEUES {
+        let name = format!("new{number}");
+        client.call(queue_declare(&name).with(|m| m.durable = true));
+        client.publish("", &name, "first");
+    }
+    client.all_confirmed(1..=QUEUES as u64);
+    std::fs::remove_file(&file).expect("the file exists");
+    eventually("the queue has a majority again", || !is_in_minority());
 }
 
 #[test]

@@ -14,7 +14,7 @@ const MAX_NAMED_QUEUES: usize = 10;
 impl Admin {
     pub(super) fn problems_of_shards(&self) -> Vec<Problem> {
         // Without the metadata, the whole cluster is unavailable.
-        if !self.node.membership().has_quorum(METADATA) {
+        if !self.node.membership().has_writable_quorum(METADATA) {
             return Vec::new();
         }
         let shards: Vec<ShardId> = self.node.shards().table().shard_ids().collect();
@@ -45,9 +45,12 @@ impl Admin {
             since_ms: None,
             weight: 0,
         };
-        if !membership.has_quorum(group) {
+        if !membership.has_writable_quorum(group) {
+            let is_frozen = membership.needs_frozen_disk(group);
+            let state = if is_frozen { "are down or have a frozen disk" } else { "are down" };
             let members = self.node.peers().members();
             let remedy = match voters.iter().all(|voter| members.contains(voter)) {
+                _ if is_frozen => "Start the nodes that are down, and repair the frozen disks",
                 true => "Start those nodes",
                 false => {
                     "Start those nodes. If some have started on empty directories, restart one at a time with its previous data"
@@ -60,7 +63,7 @@ impl Admin {
                 "shard_unavailable",
                 Severity::Critical,
                 format!("Shard {shard} has lost its majority, and {count} queues are unavailable"),
-                format!("Most of its voters{voters} are down. {queues}"),
+                format!("Most of its voters{voters} {state}. {queues}"),
                 format!("{remedy}. If they are permanently lost: rabbitmq-queues recover_shard {shard} --accept-loss"),
             ));
         }

@@ -161,6 +161,25 @@ impl Membership {
             }
     }
 
+    /// Whether a group [has a quorum](Self::has_quorum) that does not [need a frozen disk](Self::needs_frozen_disk).
+    pub fn has_writable_quorum(&self, group: GroupId) -> bool {
+        self.has_quorum(group) && !self.needs_frozen_disk(group)
+    }
+
+    /// Whether a group has a voter with a frozen disk, and its other running voters are no majority. Such a group commits nothing. It
+    /// can keep its leader, because the frozen voter still answers heartbeats.
+    pub fn needs_frozen_disk(&self, group: GroupId) -> bool {
+        let frozen = self.peers.frozen_nodes();
+        if frozen.is_empty() {
+            return false;
+        }
+        let configuration = self.configuration(group);
+        // In a partial network partition, the leader can have voters that this node does not reach.
+        let can_write = |voter| !frozen.contains(&voter) && self.peers.is_reached_by_any(voter);
+        configuration.voters.iter().chain(&configuration.outgoing).any(|voter| frozen.contains(voter))
+            && !configuration.quorum(can_write)
+    }
+
     /// Whether no leader has announced a shard, and its unreachable replicas can be most of its voters. The assigned voters
     /// replace lost nodes by learners, but a shard without a leader cannot.
     fn may_have_lost_voters(&self, group: GroupId, is_reachable: impl Fn(MemberId) -> bool) -> bool {
@@ -187,13 +206,15 @@ impl Membership {
             Some(table.shard_ids().filter(|shard| wanted(*shard)).collect::<Vec<_>>()).filter(|it| !it.is_empty())
         };
         let available = || {
-            let is_available = |shard| map.founders(shard).is_empty() && self.has_quorum(shard_group(shard));
+            let is_available = |shard| map.founders(shard).is_empty() && self.has_writable_quorum(shard_group(shard));
             // A shard can lack a leader although its assumed voters are running. A node that has just started does not know all leaders.
             let is_led =
                 |shard| self.peers.had_time_to_connect() && self.groups.leader(shard).is_some() && is_available(shard);
             select(&is_led).or_else(|| select(&is_available)).unwrap_or_else(|| table.shard_ids().collect())
         };
-        let leads = |shard| self.groups.status(shard).is_some_and(|view| view.leading);
+        let leads = |shard| {
+            self.groups.status(shard).is_some_and(|view| view.leading) && !self.needs_frozen_disk(shard_group(shard))
+        };
         table.assign_queue(self.peers.now(), || match locator.unwrap_or(default) {
             LeaderLocator::ClientLocal => table.next_in_turn(&select(&leads).unwrap_or_else(available)),
             LeaderLocator::Balanced => table.least_loaded_shard(&available(), &self.preferred_leaders()),

@@ -1,5 +1,6 @@
 //! This node's identity and clock, and its links to the other nodes.
 
+mod disk_alarms;
 mod features;
 mod pause_detector;
 mod requests;
@@ -24,6 +25,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use topology::ExchangeState;
 
+use self::disk_alarms::DiskAlarms;
 use self::pause_detector::PauseDetector;
 use self::requests::Requests;
 pub use self::requests::{IncomingRequest, MAX_QUEUED_REQUESTS};
@@ -39,6 +41,8 @@ use crate::wire::NodeMessage;
 const SHORT_PAUSE: Duration = Duration::from_millis(200);
 /// This long after a pause, every task has processed its input from before the pause.
 const RESUME_PERIOD: Duration = Duration::from_secs(1);
+/// A disk counts as frozen when its alarm has lasted this long. A slow disk clears the alarm with each sync that it completes.
+const FROZEN_AFTER: Duration = Duration::from_secs(5);
 
 /// A node that has connected since this node started. It need not be a member.
 #[derive(Clone, Debug)]
@@ -104,6 +108,8 @@ pub struct Peers {
     admission_level: AtomicU8,
     /// The disk space that shard moves may use on this node.
     room_bytes: AtomicU64,
+    /// See [`Self::record_disk_alarms`].
+    disk_alarms: Mutex<DiskAlarms>,
     /// When this node last was not connected to a majority of the metadata voters. It starts without one.
     cut_off_at: Mutex<Duration>,
     /// See [`Self::record_outage`].
@@ -147,6 +153,7 @@ impl Peers {
             levels: Arc::new(StoredLevels::load(snapshots)),
             common_level: AtomicU8::new(0),
             admission_level: AtomicU8::new(0),
+            disk_alarms: Mutex::default(),
             room_bytes: AtomicU64::new(u64::MAX),
             cut_off_at: Mutex::default(),
             outage_at: Mutex::default(),
@@ -287,6 +294,24 @@ impl Peers {
     /// The union of the connected nodes' resource alarms.
     pub fn alarms_of_others(&self) -> u8 {
         self.states.read().iter().filter(|peer| peer.is_up).fold(0, |all, peer| all | peer.alarms)
+    }
+
+    /// Records which nodes have the frozen disk alarm. `alarm` is the bit by which a peer reports it. Call it periodically.
+    pub fn record_disk_alarms(&self, alarm: u8, has_own_alarm: bool) {
+        let mut nodes = Vec::from_iter(has_own_alarm.then_some(self.me));
+        nodes.extend(self.states.read().iter().filter(|it| it.is_up && it.alarms & alarm != 0).map(|it| it.member));
+        self.disk_alarms.lock().update(nodes, self.now());
+    }
+
+    /// The running nodes, this one included, whose disks have stopped completing writes.
+    pub fn frozen_nodes(&self) -> BTreeSet<MemberId> {
+        self.disk_alarms.lock().older_than(self.timeouts().scale(FROZEN_AFTER), self.now())
+    }
+
+    /// Whether a node is this one, or has a link to this node or to one of its connected peers.
+    pub(crate) fn is_reached_by_any(&self, node: MemberId) -> bool {
+        node == self.me
+            || self.states.read().iter().any(|it| it.is_up && (it.member == node || it.links.contains(&node)))
     }
 
     /// Claims disk space on the connected replicas until their next status. Returns `false` if one would have less than `keep_free` left.

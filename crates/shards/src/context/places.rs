@@ -18,6 +18,8 @@ pub struct Place {
     pub online: Vec<String>,
     /// The number of voters. It includes removed members, which `members` cannot name.
     pub voter_count: usize,
+    /// The shard has several voters, and those that run and have no frozen disk are a minority. It can still have a leader.
+    pub needs_frozen_disk: bool,
 }
 
 impl Place {
@@ -27,6 +29,7 @@ impl Place {
             members: vec![node.to_owned()],
             online: vec![node.to_owned()],
             voter_count: 1,
+            needs_frozen_disk: false,
         }
     }
 }
@@ -85,6 +88,7 @@ impl ShardContext {
             online: online.map(|(name, _)| name.clone()).collect(),
             members: voters.into_iter().map(|(name, _)| name).collect(),
             voter_count,
+            needs_frozen_disk: voter_count > 1 && self.membership().needs_frozen_disk(shard_group(shard)),
         }
     }
 
