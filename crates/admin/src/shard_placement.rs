@@ -137,10 +137,13 @@ impl Admin {
         let Some(factor) = self.replication_factor().await else {
             return Err(refused("this node does not know the replication factor yet. Repeat the command".to_owned()));
         };
-        let running = self.remaining_nodes(member, factor).map_err(refused)?.iter().filter(|it| it.is_running).count();
+        let (remaining, frozen) =
+            (self.remaining_nodes(member, factor).map_err(refused)?, self.node.peers().frozen_nodes());
+        let running = remaining.iter().filter(|it| it.is_running && !frozen.contains(&it.member)).count();
         if running < factor {
             return Err(refused(format!(
-                "only {running} of the other nodes are running, and each shard needs {factor} replicas. Start the nodes that are down"
+                "only {running} of the other nodes are running, and each shard needs {factor} replicas. Start the nodes that are down. \
+                 A node with a frozen disk counts as down"
             )));
         }
         let record = self.audit("node.shrink", "", name);
@@ -208,15 +211,33 @@ impl Admin {
                 format!("shard {shard} has no majority. Start the nodes that are down, and repair any frozen disk")
             });
         }
-        // A move of any shard can free space.
-        let map = membership.shard_map();
+        let (map, unresponsive) = (membership.shard_map(), self.node.peers().unresponsive_nodes());
+        // A move of any shard can free space, or let its receiver start another move.
         let is_moving = |shard| {
-            map.partial_record(shard).is_some_and(|record| record.next != record.replicas)
+            let record = map.partial_record(shard).filter(|record| record.next != record.replicas);
+            record.is_some_and(|record| record.incoming().is_none_or(|node| !unresponsive.contains(&node)))
                 && membership.has_writable_quorum(shard_group(shard))
         };
-        let shortage = self.space_shortage(&available).filter(|it| it.shards == available.len())?;
-        (!self.node.shards().table().shard_ids().any(is_moving))
-            .then(|| format!("they wait for disk space. {}. {SPACE_REMEDY}", shortage.cause))
+        if self.node.shards().table().shard_ids().any(is_moving) {
+            return None;
+        }
+        let awaited_node =
+            |shard: ShardId| map.partial_record(shard)?.target.iter().copied().find(|node| unresponsive.contains(node));
+        let others: Vec<ShardId> = available.iter().copied().filter(|shard| awaited_node(*shard).is_none()).collect();
+        if !others.is_empty() {
+            let shortage = self.space_shortage(&others).filter(|it| it.shards == others.len())?;
+            return Some(format!("they wait for disk space. {}. {SPACE_REMEDY}", shortage.cause));
+        }
+        let node = available.into_iter().find_map(awaited_node)?;
+        let (state, remedy) = if self.node.peers().frozen_nodes().contains(&node) {
+            ("has a frozen disk", "Repair that disk")
+        } else {
+            ("is down", "Start that node")
+        };
+        Some(format!(
+            "they wait for node {}, which {state}. No other running node has the zone and the disk space to replace it. {remedy}",
+            self.name_of(node)
+        ))
     }
 
     /// Describes those of the shards whose next move waits for disk space.

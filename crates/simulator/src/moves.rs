@@ -160,6 +160,7 @@ impl World {
             eligible: &eligible,
             connected: &select(&|host| hosts[host].process.is_some()),
             lost: &select(&|host| hosts[host].process.is_none()).into_iter().collect(),
+            unresponsive: &BTreeSet::new(),
             room: &BTreeMap::new(),
             reports: &reports,
             recoveries: &BTreeMap::new(),

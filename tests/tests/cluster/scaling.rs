@@ -497,6 +497,19 @@ fn a_shard_with_a_frozen_and_a_stopped_voter_is_reported_and_gets_no_new_queues(
 }
 
 #[test]
+fn a_shrink_does_not_wait_for_a_frozen_disk() {
+    let Some(cluster) = start_with_freezable_disks() else { return };
+    let (node, file) = (cluster.node(0), freeze_file(cluster.setup(2)));
+    std::fs::write(&file, "").expect("the directory exists");
+    publish_to_all(node, QUEUES, "second");
+    eventually_within(FROZEN_TIMEOUT, "b has no replicas", || {
+        node.ctl(&["shrink", "b", "--timeout", "5"]).status.success()
+    });
+    std::fs::remove_file(&file).expect("the file exists");
+    assert_all_have(node, QUEUES, &["first", "second"]);
+}
+
+#[test]
 fn dead_letters_for_a_lost_shard_do_not_delay_others() {
     let mut outage = Outage::start("");
     let mut client = Wire::open(outage.node());
@@ -854,7 +867,7 @@ fn majority_of(shard: &Value) -> [usize; 2] {
 fn restored_copies_of_former_replicas_elect_no_leader() {
     let config = format!("{FACTOR_3}cluster.full_restart_timeout = 500\n");
     // The ready timeout also covers the time in which no leader may be elected.
-    let ready_timeout = std::time::Duration::from_secs(60);
+    let ready_timeout = Duration::from_secs(60);
     let mut cluster = Cluster::start_many(&vec![config; 5], |setup| setup.ready_timeout = Some(ready_timeout));
     let former = majority_of(&await_placement(cluster.node(0), "abcde", 3)[0]);
     let others: Vec<usize> = (0..5).filter(|number| !former.contains(number)).collect();
@@ -881,7 +894,7 @@ fn restored_copies_of_former_replicas_elect_no_leader() {
         cluster.begin_to_start(number);
     }
     // Nothing may happen during several election timeouts.
-    std::thread::sleep(std::time::Duration::from_secs(6));
+    std::thread::sleep(Duration::from_secs(6));
     cluster.start_missing();
     assert_all_have(cluster.node(observer), QUEUES, &["first", "second"]);
 }
@@ -897,7 +910,7 @@ fn a_leader_without_the_metadata_majority_keeps_the_consumers_of_other_nodes() {
         consumer.call(consume(&queue, &queue));
     }
     // Nothing may happen when the timeout of ten seconds for silent nodes has passed.
-    let wait = || std::thread::sleep(std::time::Duration::from_secs(13));
+    let wait = || std::thread::sleep(Duration::from_secs(13));
     majority[0].freeze_while(|| majority[1].freeze_while(|| majority[2].freeze_while(wait)));
     await_leaders(majority[0], QUEUES);
     for queue in (0..QUEUES).map(|number| format!("q{number}")) {

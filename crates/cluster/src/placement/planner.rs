@@ -56,8 +56,10 @@ pub struct Planner<'a> {
     pub members: &'a [MemberId],
     /// The members that may receive replicas.
     pub eligible: &'a [MemberId],
-    /// The nodes that are running.
+    /// The nodes that are running, except those with a frozen disk.
     pub connected: &'a [MemberId],
+    /// The members that have a frozen disk, or have been down for so long that a required move does not wait for them.
+    pub unresponsive: &'a BTreeSet<MemberId>,
     /// The members that have been down for so long that a move to them is cancelled.
     pub lost: &'a BTreeSet<MemberId>,
     /// The disk space that each node can use before its alarm, if that is known.
@@ -181,6 +183,7 @@ impl Planner<'_> {
         for (group, record) in records {
             // A shard without a leader cannot move, and must not delay the others.
             let Some(report) = self.reports.get(group).filter(|it| it.epoch == Some(record.epoch)) else { continue };
+            self.replace_unresponsive_target(record, report.bytes);
             let has_failed = |node: &MemberId| self.lost.contains(node) || !record.target.contains(node);
             // A step that only removes replicas can wait for a learner that has failed.
             let is_stuck = |node: &MemberId| !self.is_healthy(*node) && has_failed(node);
@@ -240,6 +243,38 @@ impl Planner<'_> {
         target.retain(|node| *node != full);
         target.push(other);
         target.sort_unstable();
+    }
+
+    /// Replaces an unresponsive target of a shard which lacks a replica or must leave a node, unless the zone spread needs that target.
+    /// A move that only evens out the load waits for the node instead.
+    fn replace_unresponsive_target(&self, record: &mut ShardRecord, bytes: u64) {
+        let ShardRecord { replicas, target, .. } = record;
+        let is_required = replicas.iter().filter(|node| self.eligible.contains(node)).count() < self.factor;
+        // A running replica is given up only if all remaining ones are running. An unresponsive replica then blocks the move too.
+        let must_leave = |node: &MemberId| self.connected.contains(node) && !self.eligible.contains(node);
+        let has_leaving_replica = replicas.iter().any(|node| must_leave(node) && !target.contains(node));
+        let blocks_move = |node: &MemberId| {
+            self.unresponsive.contains(node) && (has_leaving_replica || (is_required && !replicas.contains(node)))
+        };
+        let replacement = |blocking: MemberId| {
+            let others: Vec<MemberId> = target.iter().copied().filter(|node| *node != blocking).collect();
+            let in_same_zone = |node: MemberId| self.count_in_zone_of(node, &others);
+            let is_candidate = |node: &MemberId| {
+                !target.contains(node)
+                    && self.is_healthy(*node)
+                    && (replicas.contains(node) || self.fits(*node, bytes))
+                    && in_same_zone(*node) <= in_same_zone(blocking)
+            };
+            let load = |node: &MemberId| self.rules.shards.values().filter(|it| it.target.contains(node)).count();
+            let candidates = self.eligible.iter().copied().filter(is_candidate);
+            let best = candidates.min_by_key(|node| (in_same_zone(*node), !replicas.contains(node), load(node)))?;
+            Some([others, vec![best]].concat())
+        };
+        let replaced = target.iter().copied().filter(blocks_move).find_map(replacement);
+        if let Some(nodes) = replaced {
+            *target = nodes;
+            target.sort_unstable();
+        }
     }
 
     fn is_healthy(&self, node: MemberId) -> bool {

@@ -15,6 +15,8 @@ struct Model {
     members: Vec<MemberId>,
     /// These members are down, and have exceeded `cluster.replace_after`.
     down: BTreeSet<MemberId>,
+    /// These members are down or have a frozen disk, and are still eligible.
+    unresponsive: BTreeSet<MemberId>,
     shrunk: BTreeSet<MemberId>,
     room: BTreeMap<MemberId, u64>,
     reports: BTreeMap<GroupId, ShardReport>,
@@ -36,6 +38,7 @@ impl Model {
             shards: 12,
             members,
             down: BTreeSet::new(),
+            unresponsive: BTreeSet::new(),
             shrunk: BTreeSet::new(),
             room: BTreeMap::new(),
             reports: (1..=12).map(|group| (GroupId(group), report.clone())).collect(),
@@ -46,11 +49,15 @@ impl Model {
     }
 
     fn connected(&self) -> Vec<MemberId> {
-        self.members.iter().copied().filter(|node| !self.down.contains(node)).collect()
+        self.members
+            .iter()
+            .copied()
+            .filter(|node| !self.down.contains(node) && !self.unresponsive.contains(node))
+            .collect()
     }
 
     fn eligible(&self) -> Vec<MemberId> {
-        self.connected().into_iter().filter(|node| !self.shrunk.contains(node)).collect()
+        self.members.iter().copied().filter(|node| !self.down.contains(node) && !self.shrunk.contains(node)).collect()
     }
 
     /// Runs one planning step, and checks the invariants of moves.
@@ -63,6 +70,7 @@ impl Model {
             members: &self.members,
             eligible: &self.eligible(),
             connected: &connected,
+            unresponsive: &self.unresponsive,
             lost: &self.down,
             room: &self.room,
             reports: &self.reports,
@@ -79,7 +87,9 @@ impl Model {
         for (group, record) in &self.rules.shards {
             let running = |nodes: &[MemberId]| nodes.iter().filter(|node| connected.contains(node)).count();
             assert!(record.next.iter().filter(|node| !record.replicas.contains(node)).count() <= 1, "{record:?}");
-            assert!(running(&record.next) >= running(&record.replicas).min(self.factor), "{record:?}");
+            // The shard's leader gives up no replica before the receiver has caught up.
+            let is_waiting = record.incoming().is_some_and(|node| self.unresponsive.contains(&node));
+            assert!(is_waiting || running(&record.next) >= running(&record.replicas).min(self.factor), "{record:?}");
             let report = self.reports.entry(*group).or_default();
             if !record.founders.is_empty() {
                 report.configuration = Configuration::of_voters(record.founders.iter().copied());
@@ -185,6 +195,7 @@ fn the_replicas_of_a_shrunk_node_do_not_wait_for_a_node_that_may_return() {
         members: &model.members,
         eligible: &except(shrunk),
         connected: &except(absent),
+        unresponsive: &BTreeSet::new(),
         lost: &BTreeSet::new(),
         room: &model.room,
         reports: &model.reports,
@@ -196,6 +207,33 @@ fn the_replicas_of_a_shrunk_node_do_not_wait_for_a_node_that_may_return() {
         assert!(record.target.len() == 3 && !record.target.contains(&shrunk), "{record:?}");
         assert_eq!(record.target.contains(&absent), record.replicas.contains(&absent), "{record:?}");
     }
+}
+
+#[test]
+fn a_shrink_completes_if_a_node_becomes_unresponsive_before_or_during_it() {
+    for failure_round in 0..10 {
+        let mut model = Model::new(5, 3, failure_round);
+        model.converge();
+        model.shrunk = [member(2)].into();
+        for round in 0..400 {
+            model.unresponsive.extend((round == failure_round).then_some(member(3)));
+            model.step(round == 0);
+        }
+        assert_eq!(model.counts(true)[1], 0, "round {failure_round}: {:?}", model.rules.shards);
+        assert!(model.rules.shards.values().all(|record| record.replicas.len() == 3));
+    }
+}
+
+#[test]
+fn an_unresponsive_node_keeps_its_replicas_without_a_shrink_or_if_the_zones_need_it() {
+    let mut model = Model::new(5, 3, 16);
+    model.rules.zones = (1..).map(member).zip(["a", "a", "b", "b", "c"].map(Box::from)).collect();
+    model.converge();
+    model.unresponsive = [member(3)].into();
+    assert_eq!(model.converge(), 0);
+    (model.unresponsive, model.shrunk) = ([member(5)].into(), [member(1)].into());
+    (0..100).for_each(|round| model.step(round == 0));
+    assert!(model.rules.shards.values().all(|record| record.target.contains(&member(5))));
 }
 
 #[test]

@@ -43,6 +43,9 @@ pub(crate) fn changes(
         !stored.shrunk.contains(node) && has_known_zone(node) && (connected.contains(node) || may_return(node))
     };
     let eligible: Vec<MemberId> = members.iter().copied().filter(is_eligible).collect();
+    // A node with a frozen disk stays eligible, so that it keeps its replicas. It cannot take part in a move.
+    let frozen = peers.frozen_nodes();
+    let connected: Vec<MemberId> = connected.iter().copied().filter(|node| !frozen.contains(node)).collect();
     let mut planner = Planner {
         room: &peers.room_for_moves(disk_free_limit),
         rules: map.rules(),
@@ -51,6 +54,7 @@ pub(crate) fn changes(
         members: &members,
         eligible: &eligible,
         connected: &connected,
+        unresponsive: &peers.unresponsive_nodes(),
         lost: &shards.membership().lost_members(),
         reports: &shards.table().shard_ids().map(|shard| (shard_group(shard), report(shards, shard))).collect(),
         recoveries: &stored.recoveries,

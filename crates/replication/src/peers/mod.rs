@@ -41,6 +41,8 @@ use crate::wire::NodeMessage;
 const SHORT_PAUSE: Duration = Duration::from_millis(200);
 /// This long after a pause, every task has processed its input from before the pause.
 const RESUME_PERIOD: Duration = Duration::from_secs(1);
+/// A node counts as unresponsive after this time without a link. A reset connection or a quick restart is shorter.
+const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(10);
 /// A disk counts as frozen when its alarm has lasted this long. A slow disk clears the alarm with each sync that it completes.
 const FROZEN_AFTER: Duration = Duration::from_secs(5);
 
@@ -306,6 +308,12 @@ impl Peers {
     /// The running nodes, this one included, whose disks have stopped completing writes.
     pub fn frozen_nodes(&self) -> BTreeSet<MemberId> {
         self.disk_alarms.lock().older_than(self.timeouts().scale(FROZEN_AFTER), self.now())
+    }
+
+    /// The [frozen nodes](Self::frozen_nodes), and the members that have been down for more than a few seconds.
+    pub fn unresponsive_nodes(&self) -> BTreeSet<MemberId> {
+        let timeout = self.timeouts().scale(UNRESPONSIVE_AFTER);
+        self.members().into_iter().filter(|node| self.downtime(*node) > timeout).chain(self.frozen_nodes()).collect()
     }
 
     /// Whether a node is this one, or has a link to this node or to one of its connected peers.
