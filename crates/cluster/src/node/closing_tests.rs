@@ -5,9 +5,9 @@ use storage::{Completion, Identity, LogOptions, SimFs, Writer};
 use super::{tests::Reports, *};
 use crate::has_tombstone;
 
-const GROUP: GroupId = GroupId(0);
+pub(super) const GROUP: GroupId = GroupId(0);
 
-fn member(host: usize) -> MemberId {
+pub(super) fn member(host: usize) -> MemberId {
     MemberId::of([host as u8 + 1; 16])
 }
 
@@ -15,32 +15,38 @@ fn start(bootstrap: Option<Configuration>) -> GroupStart {
     GroupStart { group: GROUP, applied: Index(0), bootstrap, accept_damage: false, force_sole_voter: false }
 }
 
-/// Node 0 leads, and node 2 leaves and returns.
-struct Cluster {
-    nodes: Vec<Node>,
+/// Fully connected nodes with one group.
+pub(super) struct Cluster {
+    pub(super) nodes: Vec<Node>,
     disks: Vec<(Writer, Arc<Reports>)>,
-    now: Duration,
+    pub(super) now: Duration,
     /// No node can store a snapshot.
     is_disk_full: bool,
 }
 
 impl Cluster {
+    /// Three nodes. Node 0 leads, and node 2 leaves and returns.
     fn new() -> Self {
+        let mut cluster = Self::with_voters(3);
+        cluster.resize(3);
+        cluster
+    }
+
+    /// The nodes have no leader until the first [`Self::run`].
+    pub(super) fn with_voters(count: usize) -> Self {
         let open = |host| {
             let reports = Arc::new(Reports::default());
             let options = LogOptions { file_bytes: 1 << 20, reserve_bytes: 16 << 10, ..LogOptions::default() };
             let (fs, identity) = (Arc::new(SimFs::new(1)), Identity { node: [1; 16], cluster: [0; 16] });
             let completion = Arc::clone(&reports) as Arc<dyn Completion>;
             let (log, writer, _) = Log::open(fs, "log".as_ref(), identity, options, completion).unwrap();
-            let starts = [start(Some(Configuration::of_voters((0..3).map(member))))];
+            let starts = [start(Some(Configuration::of_voters((0..count).map(member))))];
             let mut node = Node::open(member(host), Config::default(), log, &starts, Duration::ZERO).unwrap();
-            (0..3).filter(|peer| *peer != host).for_each(|peer| node.link_up(member(peer), Duration::ZERO));
+            (0..count).filter(|peer| *peer != host).for_each(|peer| node.link_up(member(peer), Duration::ZERO));
             (node, (writer, reports))
         };
-        let (nodes, disks) = (0..3).map(open).unzip();
-        let mut cluster = Self { nodes, disks, now: Duration::ZERO, is_disk_full: false };
-        cluster.resize(3);
-        cluster
+        let (nodes, disks) = (0..count).map(open).unzip();
+        Self { nodes, disks, now: Duration::ZERO, is_disk_full: false }
     }
 
     fn sync(&mut self, host: usize) {
@@ -80,10 +86,10 @@ impl Cluster {
     }
 
     /// Simulates three seconds.
-    fn run(&mut self) {
+    pub(super) fn run(&mut self) {
         for _ in 0..300 {
             self.now += Duration::from_millis(10);
-            (0..3).for_each(|host| self.step(host));
+            (0..self.nodes.len()).for_each(|host| self.step(host));
         }
     }
 

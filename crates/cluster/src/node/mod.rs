@@ -672,6 +672,8 @@ fn collect(
 }
 
 #[cfg(test)]
+mod balance_tests;
+#[cfg(test)]
 mod closing_tests;
 #[cfg(test)]
 mod tests;
