@@ -1,4 +1,4 @@
-//! Who is in the group: the leader brings the configuration, step by step, to what is desired.
+//! Membership changes: the leader moves the group's Raft configuration to the desired one, one change at a time.
 
 use std::collections::BTreeSet;
 
@@ -6,18 +6,20 @@ use super::Group;
 use crate::member::{Configuration, ConfigurationChange, MemberChange, MemberId};
 use crate::placement::{MIN_VOTERS, leader_by_number};
 
-/// A learner has caught up when it lacks no more entries than this. It then votes without holding commits up for long.
+/// A member has caught up when it lacks at most this many committed entries. Its promotion to voter then delays commits only briefly.
 pub(crate) const CAUGHT_UP: u64 = 256;
 
-/// Who should be in a group.
+/// The Raft configuration that the placement assigns to a group.
 #[derive(Clone, Debug)]
 pub(crate) struct Desired {
+    /// The members that should vote. The list is sorted, has no duplicates and is not empty.
     voters: Vec<MemberId>,
+    /// The members that should replicate the log without voting. None of them is in `voters`.
     learners: Vec<MemberId>,
 }
 
 impl Group {
-    /// Sets the desired voters and learners. Only a leader acts on them.
+    /// Sets the desired voters and learners. Only a leader acts on them. An empty `voters` clears the desired configuration.
     pub(crate) fn set_desired(&mut self, mut voters: Vec<MemberId>, mut learners: Vec<MemberId>) {
         voters.sort_unstable();
         voters.dedup();
@@ -25,11 +27,12 @@ impl Group {
         self.desired = (!voters.is_empty()).then_some(Desired { voters, learners });
     }
 
-    /// Whether a voter is to lose its vote. As a leader, it would hand over before the change.
+    /// Whether the desired configuration removes or demotes a voter. Such a voter transfers its leadership before that change.
     pub(crate) fn is_leaving(&self, voter: MemberId) -> bool {
         self.desired.as_ref().is_some_and(|desired| !desired.voters.contains(&voter))
     }
 
+    /// Sets the member that the placement assigns as the leader.
     pub(crate) fn set_preferred_leader(&mut self, leader: MemberId) {
         self.assigned_leader = Some(leader);
     }
@@ -41,8 +44,8 @@ impl Group {
         assigned.or_else(|| leader_by_number(self.id, voters, may_lead))
     }
 
-    /// One step towards the desired members, if none is under way. New ones learn first; when all that are to vote have caught up they
-    /// begin to, and in the same change others cease to vote, or leave.
+    /// Proposes the next change towards the desired configuration, unless a change is in progress. A new member joins as a learner.
+    /// When all future voters have caught up, one change promotes them, and demotes or removes the other members.
     ///
     /// A change needs a majority of the new voters to complete, and blocks the group until then. It is therefore proposed only if
     /// `is_reachable` holds for that majority and for every learner that it promotes. A `lost` member stays a learner if enough other
@@ -53,13 +56,13 @@ impl Group {
             return;
         }
         if self.configuration().is_joint() {
-            // An outgoing voter can be elected. It hands over first, which spares the group an election timeout.
+            // An outgoing voter can be elected. It transfers leadership first, so that the group avoids an election timeout.
             let is_outgoing = !self.configuration().voters.contains(&self.me);
             if is_outgoing && let Some(transferee) = self.transferee(&is_reachable) {
                 self.transfer(transferee);
                 return;
             }
-            // Fails only if the moment is not good: the next tick tries again.
+            // An empty change leaves the joint configuration. If Raft refuses the proposal, the next tick retries it.
             let _ = self.change_members(&ConfigurationChange::default());
             return;
         }
@@ -74,17 +77,17 @@ impl Group {
             let _ = self.change_members(&ConfigurationChange(vec![MemberChange::Learner(*member)]));
             return;
         }
-        let learning: Vec<_> = voters.iter().filter(|member| configuration.learners.contains(member)).collect();
+        let to_promote: Vec<_> = voters.iter().filter(|member| configuration.learners.contains(member)).collect();
         let committed = self.committed();
         // A learner that has acknowledged nothing may be down, however short the log is.
-        let caught_up = |member: MemberId| {
+        let has_caught_up = |member: MemberId| {
             self.matched(member).is_some_and(|matched| matched > 0 && matched + CAUGHT_UP >= committed)
         };
         let has_quorum = Configuration::of_voters(voters.iter().copied()).quorum(&is_reachable);
-        if !has_quorum || !learning.iter().all(|member| is_reachable(**member) && caught_up(**member)) {
+        if !has_quorum || !to_promote.iter().all(|member| is_reachable(**member) && has_caught_up(**member)) {
             return;
         }
-        let mut changes: Vec<_> = learning.into_iter().map(|member| MemberChange::Voter(*member)).collect();
+        let mut changes: Vec<_> = to_promote.into_iter().map(|member| MemberChange::Voter(*member)).collect();
         for member in configuration.members().into_iter().filter(|member| !voters.contains(member)) {
             if !learners.contains(&member) {
                 changes.push(MemberChange::Remove(member));
@@ -92,16 +95,16 @@ impl Group {
                 changes.push(MemberChange::Learner(member));
             }
         }
-        let is_own = |change: &MemberChange| {
+        let ends_own_vote = |change: &MemberChange| {
             *change == MemberChange::Remove(self.me) || *change == MemberChange::Learner(self.me)
         };
-        if changes.iter().any(is_own) {
+        if changes.iter().any(ends_own_vote) {
             // A leader must be a voter, so the next leader makes this change.
             if let Some(transferee) = self.transferee(|member| voters.contains(&member) && is_reachable(member)) {
                 self.transfer(transferee);
                 return;
             }
-            // There is none before the others vote.
+            // No voter can take over yet, so this change only promotes the learners.
             changes.retain(|change| matches!(change, MemberChange::Voter(_)));
         }
         if !changes.is_empty() {

@@ -1,9 +1,11 @@
-//! What nodes say to each other, as bytes. Numbers are little-endian. `docs/formats.md` has the tables.
+//! The wire format of inter-node messages. Integers are little-endian. `docs/formats.md` specifies the layout.
 //!
-//! A message lies in one frame of the link ([`crate::link`]), which knows its length, who sent it and which version of this
-//! encoding was agreed on. Decoding checks every count and length against the input, copies no payload (they are slices
-//! of the frame's buffer), and builds nothing that a frame could not contain. What a message *means* is checked by its
-//! receiver; a raft message by the group, before raft sees it.
+//! Each message occupies one frame of an inter-node connection ([`crate::link`]). The connection supplies the message's length, its
+//! sender and the negotiated version of this encoding.
+//!
+//! The decoder checks every count and length against the input, so the frame's size bounds its allocations. Payloads are slices of the
+//! frame's buffer, not copies. The decoder checks only the syntax. The receiver validates the content: a group validates a Raft
+//! message before it passes the message to the Raft library.
 
 mod raft_message;
 mod snapshot;
@@ -25,54 +27,55 @@ pub const WIRE_VERSION: u16 = 1;
 /// The largest inter-node message. It has room for a body of 512 MiB, which a node can have stored before it formed a cluster.
 pub const MAX_MESSAGE_BYTES: usize = 544 << 20;
 
-/// Most raft messages in one frame: a node has a few dozen groups.
+/// The maximum number of Raft messages in one frame. It allows several messages for each group of a node.
 pub const MAX_BATCH: usize = 4096;
 
-/// Who goes first on a link. Frames of one class keep their order.
+/// The traffic class of a message. A connection sends `Control` first, and divides the remaining bandwidth among the other classes.
+/// Frames of one class keep their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Class {
-    /// Votes, heartbeats, acknowledgements: they are small, and their delay causes timeouts.
+    /// Votes, heartbeats, acknowledgements and node statuses. They are small, and a delay causes timeouts.
     Control = 0,
-    /// Entries.
+    /// Raft appends (`AppendEntries`) that carry log entries, or must stay in order with them.
     Append = 1,
-    /// What the user of the link sends: forwarded batches, deliveries, requests.
+    /// Messages of the application above Raft: forwarded batches, deliveries and requests.
     User = 2,
-    /// Snapshots.
+    /// Snapshot transfers.
     Bulk = 3,
 }
 
 impl Class {
-    /// All, first things first.
+    /// All classes, in the order of their numbers.
     pub const ALL: [Class; 4] = [Class::Control, Class::Append, Class::User, Class::Bulk];
 
-    /// From its number.
+    /// The class with this number, or `None` if the number is unknown.
     pub fn from_raw(raw: u8) -> Option<Class> {
         Class::ALL.get(usize::from(raw)).copied()
     }
 }
 
-/// A message on its way out: its class and its bytes, in parts so that payloads are not copied.
+/// An encoded message that is ready to be sent.
 #[derive(Clone, Debug)]
 pub struct Outgoing {
-    /// Who goes first.
+    /// The traffic class, which determines the send priority.
     pub class: Class,
-    /// One after the other.
+    /// The buffers whose concatenation is the message. They are separate so that payloads are not copied.
     pub parts: Vec<Bytes>,
 }
 
 impl Outgoing {
-    /// Bytes of all parts.
+    /// The size of the message in bytes.
     pub fn len(&self) -> usize {
         self.parts.iter().map(Bytes::len).sum()
     }
 
-    /// There are none.
+    /// Whether the message has no bytes.
     pub fn is_empty(&self) -> bool {
         self.parts.iter().all(Bytes::is_empty)
     }
 
-    /// As one piece.
+    /// The message as one contiguous buffer. It copies the bytes if there are several parts.
     pub fn to_bytes(&self) -> Bytes {
         match &self.parts[..] {
             [one] => one.clone(),
@@ -81,15 +84,16 @@ impl Outgoing {
     }
 }
 
-/// How a node is, for the others' choice of leaders.
+/// The health that a node reports to its peers. A leader uses it to choose the target of a leadership transfer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeStatus {
-    /// It is about to stop.
+    /// The node is stopping or in maintenance mode, and transfers its leaderships.
     pub draining: bool,
-    /// Its disk stalls, or is full.
+    /// The node's disk is slow or full, or was so recently.
     pub stalled: bool,
-    /// The number of members with which it can communicate, including itself; at least 2, or [`Self::NOT_RECEIVING`]. 0 from a release
-    /// that does not report it.
+    /// The number of members with which the node can communicate in both directions, including itself. A node subtracts one if it
+    /// should not lead, for example during its start. The value is at least 2, with two exceptions: [`Self::NOT_RECEIVING`], and 0 from
+    /// a release that does not report it.
     pub reach: u8,
 }
 
@@ -97,40 +101,42 @@ impl NodeStatus {
     /// The reach that tells the recipient that its messages do not arrive. Earlier releases send it when they receive from no peer.
     pub const NOT_RECEIVING: u8 = 1;
 
-    /// It can lead.
+    /// Whether the node is fit to lead: it is neither draining nor stalled.
     pub fn is_good(self) -> bool {
         !self.draining && !self.stalled
     }
 }
 
-/// A message of a peer.
+/// A decoded message from a peer.
 #[derive(Clone, Debug, PartialEq)]
 pub enum PeerMessage {
-    /// Messages of some groups.
+    /// A batch of Raft messages, each with the group that it is addressed to.
     Raft(Vec<(GroupId, Message)>),
-    /// About a snapshot.
+    /// A step in the transfer of a group's snapshot.
     Snapshot(GroupId, SnapshotMessage),
-    /// How the peer is.
+    /// The peer's health.
     Status(NodeStatus),
-    /// Something of the user's, in the user's encoding.
+    /// A message of the application above Raft. This crate does not interpret its bytes.
     User(Bytes),
 }
 
+// The first byte of a message identifies its type.
 const KIND_RAFT: u8 = 1;
 const KIND_SNAPSHOT: u8 = 2;
 const KIND_STATUS: u8 = 3;
 const KIND_USER: u8 = 4;
 
+// A status is one byte: these two flags, and the reach.
 const STATUS_DRAINING: u8 = 1;
 const STATUS_STALLED: u8 = 2;
-/// The bits above the flags, which an earlier release does not look at.
+/// The reach occupies the bits above the flags. Earlier releases ignore those bits.
 const REACH_SHIFT: u32 = 2;
 const _: () = assert!(crate::member::MAX_MEMBERS < 1 << (u8::BITS - REACH_SHIFT));
 
-/// Reads a message that `from` sent to `to`.
+/// Decodes a message that `from` sent to `to`.
 ///
 /// # Errors
-/// Bytes that are no message. A node that sends such is of another version, or means ill: close the link.
+/// The bytes are not a valid message. The sender is incompatible or malicious, so the caller must close the connection.
 pub fn decode(bytes: &Bytes, from: MemberId, to: MemberId) -> Result<PeerMessage, Malformed> {
     if bytes.len() > MAX_MESSAGE_BYTES {
         return Err(Malformed("too long"));
@@ -167,7 +173,7 @@ pub fn decode(bytes: &Bytes, from: MemberId, to: MemberId) -> Result<PeerMessage
     Ok(message)
 }
 
-/// The status message.
+/// Encodes a [`PeerMessage::Status`].
 pub fn encode_status(status: NodeStatus) -> Outgoing {
     let flags = (u8::from(status.draining) * STATUS_DRAINING)
         | (u8::from(status.stalled) * STATUS_STALLED)
@@ -175,13 +181,13 @@ pub fn encode_status(status: NodeStatus) -> Outgoing {
     Outgoing { class: Class::Control, parts: vec![Bytes::from(vec![KIND_STATUS, flags])] }
 }
 
-/// Something of the user's.
+/// Encodes a [`PeerMessage::User`] whose payload is the concatenation of `parts`.
 pub fn encode_user(parts: impl IntoIterator<Item = Bytes>, class: Class) -> Outgoing {
     let head = Bytes::from_static(&[KIND_USER]);
     Outgoing { class, parts: std::iter::once(head).chain(parts).collect() }
 }
 
-/// A message about a snapshot.
+/// Encodes a [`PeerMessage::Snapshot`].
 pub fn encode_snapshot(group: GroupId, message: &SnapshotMessage) -> Outgoing {
     let mut head = BytesMut::with_capacity(64);
     head.put_u8(KIND_SNAPSHOT);
@@ -191,13 +197,18 @@ pub fn encode_snapshot(group: GroupId, message: &SnapshotMessage) -> Outgoing {
     Outgoing { class: Class::Bulk, parts }
 }
 
-/// Raft messages for one peer and of one class, gathered into one message.
+/// Builds one [`PeerMessage::Raft`] from the Raft messages for one peer and one traffic class.
 #[derive(Debug)]
 pub(crate) struct RaftBatch {
+    /// The traffic class of all messages in the batch.
     class: Class,
+    /// The encoded bytes that follow `parts`. They move to `parts` when a message adds entry payloads.
     head: BytesMut,
+    /// The completed buffers, in wire order: encoded headers, and the entry payloads that they describe.
     parts: Vec<Bytes>,
+    /// The number of Raft messages. [`Self::finish`] writes it into the batch header.
     count: u16,
+    /// The encoded size of the Raft messages, including their payloads.
     bytes: usize,
 }
 
@@ -209,7 +220,7 @@ impl RaftBatch {
         RaftBatch { class, head, parts: Vec::new(), count: 0, bytes: 0 }
     }
 
-    /// The class that a raft message belongs to.
+    /// The traffic class of a Raft message.
     pub(crate) fn class_of(message: &Message) -> Class {
         // A follower rejects an empty append that overtakes the entries before it, and the leader then resends them. The probes
         // that must precede a snapshot offer have no commit index.
@@ -217,6 +228,7 @@ impl RaftBatch {
         if message.get_entries().is_empty() && !follows_entries { Class::Control } else { Class::Append }
     }
 
+    /// Appends a Raft message of `group`. The caller checks [`Self::is_full`] first.
     pub(crate) fn add(&mut self, group: GroupId, message: &Message) {
         let before = self.head.len();
         let payloads = raft_message::encode(group, message, &mut self.head);
@@ -229,11 +241,12 @@ impl RaftBatch {
         self.count += 1;
     }
 
-    pub(crate) fn is_full(&self, more: usize) -> bool {
-        usize::from(self.count) >= MAX_BATCH || self.count > 0 && self.bytes + more > BATCH_BYTES
+    /// Whether a message with a payload of `next_bytes` needs a new batch. An empty batch accepts any size.
+    pub(crate) fn is_full(&self, next_bytes: usize) -> bool {
+        usize::from(self.count) >= MAX_BATCH || self.count > 0 && self.bytes + next_bytes > BATCH_BYTES
     }
 
-    /// `None` if nothing was added.
+    /// Completes the batch. Returns `None` if it is empty.
     pub(crate) fn finish(mut self) -> Option<Outgoing> {
         if self.count == 0 {
             return None;
@@ -248,7 +261,7 @@ impl RaftBatch {
     }
 }
 
-/// A batch is not filled beyond this, unless by one message: what waits behind it should not wait long.
+/// The size limit of a batch, which bounds the delay of the frames behind it. A single message can exceed it.
 const BATCH_BYTES: usize = 1 << 20;
 
 #[cfg(test)]
