@@ -285,6 +285,9 @@ impl Machine {
         let dead_letters = self.settings.dead_letters();
         self.release_held(consumer, sequences, |machine, sequence| match outcome {
             Outcome::Discard if dead_letters => machine.dispose(sequence, Reason::Rejected),
+            Outcome::Ack if consumer.is_mover() && machine.may_have_dropped_copy(sequence) => {
+                machine.make_ready_or_delayed(sequence);
+            }
             Outcome::Ack | Outcome::Discard => drop(machine.discard(sequence)),
             // No client has seen what a mover returns.
             _ if consumer.is_mover() => machine.make_ready_or_delayed(sequence),

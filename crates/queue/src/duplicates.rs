@@ -2,6 +2,9 @@
 //!
 //! The queue keeps a fixed-size digest of each key, so it needs no bodies. A key is free again when its message is settled or
 //! dead-lettered.
+//!
+//! A message that a mover has picked keeps its key, and its copy can return before the mover acknowledges it. The queue cannot tell that
+//! copy from another duplicate. It therefore keeps the original if it may have dropped any duplicate since the pick.
 
 use crate::collections::{SequenceMap, SortedSet};
 use crate::slot::State;
@@ -22,16 +25,28 @@ impl PartialEq for KeyOf {
 
 impl Eq for KeyOf {}
 
-/// The keys in use. Both fields have the same entries.
+/// The keys in use. `digests` and `by_message` have the same entries.
 #[derive(Debug, Default)]
 pub(crate) struct Keys {
     digests: SortedSet<KeyDigest>,
     by_message: SequenceMap<KeyDigest>,
+    /// The keys of picked messages for which no duplicate has arrived since the last pick.
+    removable: SortedSet<KeyDigest>,
 }
 
 impl Keys {
     pub(crate) fn memory_bytes(&self) -> usize {
-        self.digests.memory_bytes() + self.by_message.memory_bytes()
+        self.digests.memory_bytes() + self.by_message.memory_bytes() + self.removable.memory_bytes()
+    }
+
+    fn is_removable(&self, digest: KeyDigest) -> bool {
+        self.removable.first_from(digest) == Some(digest)
+    }
+
+    fn clear_removable(&mut self, digest: KeyDigest) {
+        if self.is_removable(digest) {
+            self.removable.remove(digest);
+        }
     }
 
     /// Releases the keys of all messages but these, which are sorted. Returns the old tables.
@@ -60,8 +75,30 @@ impl Machine {
         if is_free {
             keys.digests.insert(digest);
             keys.by_message.insert(sequence.0, digest);
+        } else {
+            keys.clear_removable(digest);
         }
         is_free
+    }
+
+    /// Starts to watch for duplicates of a message that a mover has picked.
+    pub(crate) fn watch_key(&mut self, sequence: Sequence) {
+        if let Some(upkeep) = &mut self.upkeep
+            && let Some(&digest) = upkeep.keys.by_message.get(sequence.0)
+            && !upkeep.keys.is_removable(digest)
+        {
+            upkeep.keys.removable.insert(digest);
+        }
+    }
+
+    /// Whether the queue may have dropped the copy of a moved message as a duplicate. The original can then be the only copy.
+    pub(crate) fn may_have_dropped_copy(&self, sequence: Sequence) -> bool {
+        let Some(upkeep) = &self.upkeep else { return false };
+        match upkeep.keys.by_message.get(sequence.0) {
+            Some(&digest) => !upkeep.keys.is_removable(digest),
+            // A new leader does not know all keys before its scan ends.
+            None => self.settings.rule(|limits| limits.unique).is_some() && self.is_scanning(),
+        }
     }
 
     #[inline(always)]
@@ -70,6 +107,7 @@ impl Machine {
             && let Some(digest) = upkeep.keys.by_message.remove(sequence.0)
         {
             upkeep.keys.digests.remove(digest);
+            upkeep.keys.clear_removable(digest);
         }
     }
 

@@ -49,6 +49,7 @@ impl Machine {
             if self.ensure_slot(sequence).is_some_and(|slot| slot.state == State::Ready) {
                 self.unlink(sequence);
                 self.hold(sequence, mover);
+                self.watch_key(sequence);
                 picked.push(sequence);
             }
         }
@@ -58,9 +59,10 @@ impl Machine {
     /// Settles the messages that a mover acknowledges without holding them, because it picked them under an earlier leader.
     pub(crate) fn settle_moved(&mut self, sequences: &Intervals, outcome: Outcome) {
         for sequence in sequences.iter().filter(|_| outcome == Outcome::Ack) {
-            if self
-                .ensure_slot_to_take(sequence)
-                .is_some_and(|slot| matches!(slot.state, State::Ready | State::Delayed))
+            if !self.may_have_dropped_copy(sequence)
+                && self
+                    .ensure_slot_to_take(sequence)
+                    .is_some_and(|slot| matches!(slot.state, State::Ready | State::Delayed))
             {
                 self.unlink(sequence);
                 self.discard(sequence);
@@ -72,7 +74,7 @@ impl Machine {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Message, QueueId, Settings, Stamp};
+    use crate::{KeyOf, Message, QueueId, QueueLimits, Settings, Stamp};
 
     const MOVER: ConsumerId = ConsumerId { connection: 1, local: ConsumerId::MOVER };
     const OTHER: ConsumerId = ConsumerId { connection: 2, local: 1 };
@@ -112,6 +114,23 @@ mod tests {
         assert_eq!(machine.holders(|connection| connection == 1), [MOVER]);
         machine.detach(MOVER, true);
         assert_eq!(got(&mut machine), [(0, false), (1, false), (2, false), (3, false)]);
+    }
+
+    #[test]
+    fn a_moved_message_stays_if_its_copy_may_have_been_dropped_as_a_duplicate() {
+        let unique = Some(KeyOf(|message| Some([message.body_bytes()[0]; 16])));
+        let limits = Some(Box::new(QueueLimits { unique, ..QueueLimits::default() }));
+        let mut machine = Machine::new(QueueId(1), Settings { limits, ..Settings::default() });
+        let publish = |machine: &mut Machine, key: u8| {
+            machine.enqueue(Message::from_parts(b"\0\0", b"\0\0", &[key]), Stamp::default(), 0);
+        };
+        // The duplicate of message 1 precedes the pick, so it is not a copy.
+        [0, 1, 2, 1].into_iter().for_each(|key| publish(&mut machine, key));
+        assert_eq!(machine.pick(MOVER, &numbers(&[0, 1])), numbers(&[0, 1]));
+        publish(&mut machine, 0);
+        // The mover has picked message 2 under an earlier leader.
+        machine.settle(MOVER, &numbers(&[0, 1, 2]), Outcome::Ack);
+        assert_eq!(got(&mut machine), [(0, false), (2, false)]);
     }
 
     #[test]
