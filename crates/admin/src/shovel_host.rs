@@ -12,7 +12,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use amqp::FieldTable;
+use amqp::{FieldTable, Properties};
 use auth_backends::Attempt;
 use connection::{BLOCK_BYTES, LocalConnection, SpooledOutput};
 use node::Node;
@@ -23,7 +23,7 @@ use shovel::{
 };
 use topology::auth::{Access, User};
 use topology::policy::Applied;
-use topology::{BindingView, QueueKind};
+use topology::{BindingView, MessageHeaders, QueueKind, RouteSet};
 
 use crate::administration::Administration;
 use crate::{Admin, AdminError};
@@ -310,6 +310,25 @@ impl Host for ShovelHost {
     fn is_durable_auto_delete(&self, vhost: &str, queue: &str) -> bool {
         let vhost = self.0.upgrade().and_then(|shared| shared.node.vhost(vhost));
         vhost.is_some_and(|vhost| vhost.read().find_queue(queue).is_some_and(|it| it.durable && it.auto_delete))
+    }
+
+    fn routes_only_to_deduplicating_queue(&self, vhost: &str, queue: &str, envelope: &[u8], properties: &[u8]) -> bool {
+        let Some(vhost) = self.0.upgrade().and_then(|shared| shared.node.vhost(vhost)) else { return false };
+        let topology = vhost.read();
+        let Some(source) = topology.find_queue(queue).filter(|it| it.settings.limits.unique.is_some()) else {
+            return false;
+        };
+        let properties = Properties::from_raw_trusted(properties);
+        let (exchange, routing_key) = shards::split_envelope(envelope);
+        let mut keys = vec![routing_key];
+        for name in ["CC", "BCC"] {
+            // The shovel has removed malformed headers.
+            let _ = shards::sender_selected(properties.headers().unwrap_or_default(), name, &mut keys);
+        }
+        // Dropping the set releases the keys that deduplicating exchanges have recorded for this lookup.
+        let mut routes = RouteSet::new();
+        topology.route_internally(exchange, &keys, &MessageHeaders(properties), &mut routes);
+        routes.delays().is_empty() && matches!(routes.as_slice(), [only] if only.id == source.id)
     }
 
     fn bindings(&self, vhost: &str, exchange: &str) -> Vec<Binding> {

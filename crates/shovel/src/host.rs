@@ -158,6 +158,9 @@ pub trait Host: Network {
     /// Whether a queue exists, and is both durable and auto-delete.
     fn is_durable_auto_delete(&self, vhost: &str, queue: &str) -> bool;
 
+    /// Whether `queue` deduplicates, and is the only target of a message with this envelope and these properties.
+    fn routes_only_to_deduplicating_queue(&self, vhost: &str, queue: &str, envelope: &[u8], properties: &[u8]) -> bool;
+
     /// The bindings from an exchange.
     fn bindings(&self, vhost: &str, exchange: &str) -> Vec<Binding>;
 

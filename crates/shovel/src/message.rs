@@ -10,6 +10,9 @@ use crate::definition::Destination;
 const ROUTE: &str = "x-shovelled";
 /// When it was sent on, in seconds since 1970.
 const TIMESTAMP: &str = "x-shovelled-timestamp";
+/// The envelope of a message that must not be forwarded: the default exchange and a reserved queue name. Publishing such a message keeps
+/// the publish numbers equal to the delivery tags.
+pub(crate) const NOWHERE: &[u8] = b"\0\x16amq.federation.nowhere";
 
 /// A message as the source delivers it.
 #[derive(Clone, Copy, Debug)]

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use amqp::methods::{AMQPClass, basic, confirm, exchange, queue};
-use amqp::{FieldTable, Name, short_string};
+use amqp::{FieldTable, Name, Properties, short_string};
 use tokio::sync::watch;
 
 use crate::auto_delete::AutoDeleteSource;
@@ -15,7 +15,8 @@ use crate::error::Error;
 use crate::host::Host;
 use crate::message::Rewriting;
 use crate::status::{State, Status};
-use crate::transfer::{Outcome, Plan, Transfer, stopped};
+use crate::transfer::{Outcome, Plan, Retention, Transfer, stopped};
+use crate::uri::Uri;
 
 /// Of a shovel's consumer.
 const CONSUMER_TAG: &str = "shovel";
@@ -128,8 +129,17 @@ pub(crate) async fn run(
         requeues: ack_mode != AckMode::NoAck && from.address.is_none(),
         consumer_tag,
     };
+    let is_local =
+        |uris: &[Uri], client: &Client| uris.iter().any(|uri| uri.remote.is_none() && uri.to_string() == client.uri);
+    let can_loop = plan.requeues
+        && to.address.is_none()
+        && is_local(&from.uris, &source)
+        && is_local(&to.uris, &destination)
+        && source.vhost == destination.vhost;
+    let retention = can_loop.then(|| retain_own_duplicates(host, &key.name, &source.vhost, &queue));
     let transfer = async {
-        let outcome = Transfer::new(source, destination, plan, Arc::clone(&status.progress)).run(stop).await?;
+        let transfer = Transfer::new(source, destination, plan, Arc::clone(&status.progress));
+        let outcome = transfer.with_retention(retention).run(stop).await?;
         if let Some(queue) = &auto_delete {
             queue.release(key, outcome).await;
         }
@@ -141,6 +151,26 @@ pub(crate) async fn run(
         host.delete(vhost, &key.name).await;
     };
     with_lifetime(transfer, lifetime.max(host.min_lifetime()), delete).await
+}
+
+/// Selects the messages that route only to their deduplicating source queue. That queue would confirm and drop the copy, because the
+/// unacknowledged original has the same key.
+fn retain_own_duplicates(host: &Arc<dyn Host>, shovel: &str, vhost: &str, queue: &str) -> Retention {
+    let (host, shovel, vhost, queue) = (Arc::clone(host), shovel.to_owned(), vhost.to_owned(), queue.to_owned());
+    let mut has_warned = false;
+    Box::new(move |envelope: &[u8], properties: &[u8]| {
+        let is_retained = topology::has_deduplication_key(Properties::from_raw_trusted(properties))
+            && host.routes_only_to_deduplicating_queue(&vhost, &queue, envelope, properties);
+        if is_retained && !std::mem::replace(&mut has_warned, true) {
+            tracing::warn!(
+                shovel,
+                vhost,
+                queue,
+                "shovel requeues messages that route only to their deduplicating source queue"
+            );
+        }
+        is_retained
+    })
 }
 
 /// Runs a transfer, and calls `delete` after `lifetime`. The transfer continues until the deletion stops it, so it settles its messages.

@@ -19,7 +19,7 @@ use tokio::time::{Instant, Sleep};
 use crate::client::{CHANNEL, Client, check_close, decode};
 use crate::definition::AckMode;
 use crate::error::Error;
-use crate::message::{Delivered, Rewrite};
+use crate::message::{Delivered, NOWHERE, Rewrite, Rewritten};
 use crate::status::Progress;
 use crate::window::Window;
 
@@ -58,6 +58,9 @@ pub(crate) struct Plan {
 /// Frames that somebody wants to have sent to the source, between those of the transfer.
 pub(crate) type Orders = Arc<Mutex<BytesMut>>;
 
+/// Decides by the envelope and the properties for the destination whether a message must stay in the source queue.
+pub(crate) type Retention = Box<dyn FnMut(&[u8], &[u8]) -> bool + Send>;
+
 /// Messages on their way.
 pub(crate) struct Transfer {
     source: Client,
@@ -72,6 +75,7 @@ pub(crate) struct Transfer {
     envelope: Vec<u8>,
     is_redelivered: bool,
     orders: Option<Orders>,
+    retention: Option<Retention>,
     /// Messages that may still be sent on.
     to_send: Option<u64>,
     /// Messages that are still to be settled.
@@ -98,6 +102,7 @@ impl Transfer {
             envelope: Vec::new(),
             is_redelivered: false,
             orders: None,
+            retention: None,
             to_send: plan.limit,
             to_settle: plan.limit,
             complete: 0,
@@ -112,6 +117,11 @@ impl Transfer {
     /// Sends to the source what others put into `orders`.
     pub(crate) fn with_orders(self, orders: &Orders) -> Self {
         Self { orders: Some(Arc::clone(orders)), ..self }
+    }
+
+    /// Requeues the messages that `retention` selects, as if the destination had rejected them.
+    pub(crate) fn with_retention(self, retention: Option<Retention>) -> Self {
+        Self { retention, ..self }
     }
 
     /// Moves messages until all are, or somebody wants it to stop.
@@ -213,7 +223,7 @@ impl Transfer {
     fn take_source(&mut self) -> Result<(), Error> {
         let out = &mut self.destination.output;
         out.reserve(self.source.input.len());
-        let mut used = 0;
+        let (mut used, mut retained) = (0, Vec::new());
         while let Some((frame, bytes)) = self.source.decoder.decode(&self.source.input[used..])? {
             let raw = &self.source.input[used..used + bytes];
             used += bytes;
@@ -244,8 +254,21 @@ impl Transfer {
                     let Step::Header { header, complete } = self.assembler.header(frame.payload)? else { continue };
                     if self.is_sent {
                         let delivered = Delivered { envelope: &self.envelope, is_redelivered: self.is_redelivered };
-                        let rewritten = self.plan.rewriting.rewrite(delivered, header.properties.raw());
-                        encode::publish_method(out, CHANNEL, self.plan.is_mandatory, rewritten.envelope);
+                        let mut rewritten = self.plan.rewriting.rewrite(delivered, header.properties.raw());
+                        let properties = rewritten.properties.as_deref().unwrap_or(header.properties.raw());
+                        let is_retained =
+                            self.retention.as_mut().is_some_and(|retains| retains(rewritten.envelope, properties));
+                        if is_retained {
+                            retained.push(self.window.next() - 1);
+                            // Without properties, the message has no `CC` header that could route it.
+                            rewritten = Rewritten { envelope: NOWHERE, properties: Some(vec![0, 0]) };
+                        }
+                        encode::publish_method(
+                            out,
+                            CHANNEL,
+                            self.plan.is_mandatory && !is_retained,
+                            rewritten.envelope,
+                        );
                         match rewritten.properties {
                             None => out.extend_from_slice(raw),
                             Some(properties) => {
@@ -270,6 +293,7 @@ impl Transfer {
             }
         }
         self.source.input.advance(used);
+        retained.into_iter().try_for_each(|number| self.settled(number, false, true))?;
         if self.plan.ack_mode == AckMode::NoAck {
             // Nobody waits for anything.
             self.settled_all()?;

@@ -269,3 +269,24 @@ fn a_transaction_with_its_own_duplicate_commits_with_and_without_a_route() {
     }
     assert_eq!(all(&mut c, "q"), ["routed"]);
 }
+
+#[test]
+fn a_shovel_keeps_a_message_that_routes_only_to_its_deduplicating_source() {
+    let node = Node::start();
+    let mut c = Wire::open(&node);
+    let arguments = table([("x-message-deduplication", true.into())]);
+    c.call(queue_declare("q").with(|m| (m.durable, m.arguments) = (true, arguments)));
+    c.call(queue_declare("out").with(|m| m.durable = true));
+    for (exchange, queue) in [("amq.direct", "q"), ("amq.topic", "out")] {
+        c.call(queue_bind(queue, exchange, "other"));
+    }
+    c.call(queue_bind("q", "amq.topic", "q"));
+    send(&mut c, "q", key("1"), "returns");
+    c.publish_with(publish("amq.direct", "other"), BasicProperties::default().with_headers(key("2")), "leaves");
+    c.has_ready("q", 2);
+    let shovel = r#"{"src-uri": "amqp://", "src-queue": "q", "dest-uri": "amqp://", "dest-exchange": "amq.topic"}"#;
+    node.ctl_ok(&["set_parameter", "shovel", "s", shovel]);
+    c.has_ready("out", 1);
+    node.ctl_ok(&["clear_parameter", "shovel", "s"]);
+    eventually("the message is back", || c.take_text("q").is_some_and(|body| body == "returns"));
+}

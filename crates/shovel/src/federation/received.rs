@@ -2,14 +2,12 @@
 
 use amqp::{AMQPValue, Properties, PropertiesBuilder, Property, RawArray, RawTable, RawValue, TableWriter};
 
-use crate::message::{Delivered, Rewrite, Rewritten};
+use crate::message::{Delivered, NOWHERE, Rewrite, Rewritten};
 
 /// Where a message was.
 const RECEIVED_FROM: &str = "x-received-from";
 /// The routing keys of a message beside its own. In a queue they would send it on.
 const CC: &str = "CC";
-/// Default exchange, and the name of a queue that there cannot be: where a message is published that is to go no further. So each delivery is a publish.
-const NOWHERE: &[u8] = b"\0\x16amq.federation.nowhere";
 
 /// A link, as messages name it.
 #[derive(Debug)]
