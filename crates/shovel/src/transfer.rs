@@ -45,7 +45,7 @@ pub(crate) enum Outcome {
 pub(crate) struct Plan {
     pub(crate) ack_mode: AckMode,
     pub(crate) rewriting: Box<dyn Rewrite>,
-    /// Messages go to one queue: if that is gone, it is no place where they may disappear.
+    /// The destination must return unroutable messages.
     pub(crate) is_mandatory: bool,
     /// How many are to be moved; `None`: all that come.
     pub(crate) limit: Option<u64>,
@@ -76,6 +76,8 @@ pub(crate) struct Transfer {
     is_redelivered: bool,
     orders: Option<Orders>,
     retention: Option<Retention>,
+    /// Decides whether a returned message is requeued or dropped. Without it, a return is an error.
+    requeues_returned: Option<Box<dyn Fn() -> bool + Send>>,
     /// Messages that may still be sent on.
     to_send: Option<u64>,
     /// Messages that are still to be settled.
@@ -103,6 +105,7 @@ impl Transfer {
             is_redelivered: false,
             orders: None,
             retention: None,
+            requeues_returned: None,
             to_send: plan.limit,
             to_settle: plan.limit,
             complete: 0,
@@ -122,6 +125,11 @@ impl Transfer {
     /// Requeues the messages that `retention` selects, as if the destination had rejected them.
     pub(crate) fn with_retention(self, retention: Option<Retention>) -> Self {
         Self { retention, ..self }
+    }
+
+    /// Continues after the destination has returned a message. The message is requeued if `requeues` says so, and dropped otherwise.
+    pub(crate) fn with_returns(self, requeues: impl Fn() -> bool + Send + 'static) -> Self {
+        Self { requeues_returned: Some(Box::new(requeues)), ..self }
     }
 
     /// Moves messages until all are, or somebody wants it to stop.
@@ -306,7 +314,7 @@ impl Transfer {
     /// Works off what the destination sent.
     fn take_destination(&mut self) -> Result<(), Error> {
         let mut used = 0;
-        let mut confirms = Vec::new();
+        let (mut confirms, mut is_requeued) = (Vec::new(), None);
         while let Some((frame, bytes)) = self.destination.decoder.decode(&self.destination.input[used..])? {
             used += bytes;
             if frame.kind != FrameKind::Method {
@@ -317,8 +325,14 @@ impl Transfer {
                 Ok(Method::Nack { delivery_tag, multiple, .. }) => confirms.push((delivery_tag, multiple, true)),
                 Ok(Method::Other(_, AMQPClass::Basic(basic::AMQPMethod::Return(returned)))) => {
                     // Its confirm comes behind this, and must not count.
-                    let text = format!("the destination queue no longer exists ({})", returned.reply_text);
-                    return Err(Error::Refused { code: returned.reply_code, text });
+                    let Some(requeues) = &self.requeues_returned else {
+                        let text = format!("the destination queue no longer exists ({})", returned.reply_text);
+                        return Err(Error::Refused { code: returned.reply_code, text });
+                    };
+                    // A return has no publish number, so all unconfirmed messages are requeued.
+                    if is_requeued.is_none() && *is_requeued.insert(requeues()) {
+                        confirms.push((self.complete, true, true));
+                    }
                 }
                 Ok(Method::Other(_, method)) => {
                     check_close(&method)?;

@@ -192,3 +192,27 @@ fn a_queue_link_leaves_messages_upstream_when_its_queue_is_deleted() {
         there.has_ready(&name, 10);
     }
 }
+
+#[test]
+fn an_exchange_link_without_local_bindings_keeps_its_backlog() {
+    let (up, queue) = (Node::start(), "federation: fed.x -> down");
+    let mut there = Wire::open(&up);
+    there.call(queue_declare(queue).with(|m| m.durable = true));
+    there.publish("", queue, "before the link");
+    there.has_ready(queue, 1);
+    let down = downstream(&up);
+    let mut here = Wire::open(&down);
+    here.call(queue_declare("q").with(|m| m.durable = true));
+    here.call(exchange_declare("fed.x", "fanout").with(|m| m.durable = true));
+    eventually("the link runs", || status(&down) == "running");
+    here.call(queue_bind("q", "fed.x", ""));
+    here.has_ready("q", 1);
+    eventually("the upstream has the acknowledgement", || count(&up, queue) == 0);
+
+    here.call(queue_unbind("q", "fed.x", ""));
+    there.publish("", queue, "while unbound");
+    eventually("the link pauses", || !up.ctl_ok(&["list_consumers", "-s", "queue_name"]).contains(queue));
+    there.has_ready(queue, 1);
+    here.call(queue_bind("q", "fed.x", ""));
+    here.has_ready("q", 2);
+}

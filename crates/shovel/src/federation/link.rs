@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use amqp::methods::{AMQPClass, basic, confirm, exchange, queue};
@@ -53,8 +54,8 @@ pub(crate) async fn run(
     let plan = Plan {
         ack_mode: upstream.ack_mode,
         rewriting: received(&**host, link, upstream, &source),
-        // The upstream must keep its messages if the local queue is deleted.
-        is_mandatory: link.kind == LinkKind::Queue && upstream.ack_mode == AckMode::OnConfirm,
+        // The upstream must keep its messages if the local queue is deleted, or the local exchange has no bindings.
+        is_mandatory: upstream.ack_mode == AckMode::OnConfirm,
         limit: None,
         requeues: upstream.ack_mode != AckMode::NoAck,
         consumer_tag: upstream.consumer_tag.clone(),
@@ -71,13 +72,25 @@ pub(crate) async fn run(
     match link.kind {
         LinkKind::Exchange => {
             let mut bound = Bound::default();
-            let consume = prepare_exchange(&**host, &mut source, link, upstream, &mut bound).await?;
+            let (consume, backlog) = prepare_exchange(&**host, &mut source, link, upstream, &mut bound).await?;
             limit_prefetch(&mut source, upstream).await?;
-            source.call(CHANNEL, &consume).await?;
+            let is_paused = Arc::new(AtomicBool::new(backlog > 0 && is_unbound(&**host, link)));
+            let is_consuming = !is_paused.load(Relaxed);
+            if is_consuming {
+                source.call(CHANNEL, &AMQPClass::Basic(basic::AMQPMethod::Consume(consume.clone()))).await?;
+            }
             status.set(state);
+            let requeues = {
+                let (host, link, is_paused) = (Arc::clone(host), link.clone(), Arc::clone(&is_paused));
+                move || {
+                    is_paused.fetch_or(is_unbound(&*host, &link), Relaxed);
+                    is_paused.load(Relaxed)
+                }
+            };
             let transfer = Transfer::new(source, destination, plan, Arc::clone(&status.progress)).with_orders(&orders);
             tokio::select! {
-                outcome = transfer.run(stop) => outcome,
+                outcome = transfer.with_returns(requeues).run(stop) => outcome,
+                () = follow_pause(&**host, link, consume, is_consuming, &is_paused, &orders) => Ok(Outcome::Stopped),
                 () = follow_bindings(&**host, link, upstream, &mut bound, &orders) => Ok(Outcome::Stopped),
             }
         }
@@ -187,14 +200,14 @@ fn queue_name(host: &dyn Host, link: &Link, upstream: &Upstream, upstream_vhost:
     format!("federation: {name} -> {}{part}", host.cluster_name())
 }
 
-/// Declares all that a link needs at the upstream. Returns how to consume.
+/// Declares all that a link needs at the upstream. Returns the method that starts its consumer, and the number of ready messages.
 async fn prepare_exchange(
     host: &dyn Host,
     source: &mut Client,
     link: &Link,
     upstream: &Upstream,
     bound: &mut Bound,
-) -> Result<AMQPClass, Error> {
+) -> Result<(basic::Consume, u64), Error> {
     let name = &Name::new(upstream.name.as_ref().unwrap_or(&link.name))?;
     if !has_exchange(source, name).await? {
         let declare = exchange::Declare {
@@ -216,7 +229,7 @@ async fn prepare_exchange(
         ("x-queue-type", upstream.queue_type.as_deref().map(|kind| AMQPValue::LongString(kind.into()))),
         purpose.clone(),
     ];
-    declare(source, &queue, &table(arguments), false).await?;
+    let backlog = declare(source, &queue, &table(arguments), false).await?;
     // The link alternates between two exchanges, so the previous one routes until the new one has all bindings.
     let has_first = has_exchange(source, &first).await?;
     let [before, own] = if has_first { [first, second] } else { [second, first] };
@@ -250,7 +263,7 @@ async fn prepare_exchange(
     source.output.extend_from_slice(&binds);
     // Its answer comes when all of these have been made.
     delete_exchange(source, &before).await?;
-    Ok(AMQPClass::Basic(basic::AMQPMethod::Consume(basic::Consume {
+    let consume = basic::Consume {
         queue: short_string(&queue)?,
         consumer_tag: upstream.consumer_tag.to_short(),
         no_local: false,
@@ -258,7 +271,43 @@ async fn prepare_exchange(
         exclusive: false,
         nowait: false,
         arguments: FieldTable::default(),
-    })))
+    };
+    Ok((consume, backlog))
+}
+
+/// Whether the local exchange has no bindings, so that it would drop the whole backlog. An alternate exchange does not count.
+fn is_unbound(host: &dyn Host, link: &Link) -> bool {
+    host.bindings(&link.vhost, &link.name).is_empty()
+}
+
+/// Cancels the consumer of a paused link, and resumes the link when the local exchange has a binding.
+///
+/// A link pauses only if it has messages to keep. An idle link keeps its consumer, so that the upstream queue does not expire.
+async fn follow_pause(
+    host: &dyn Host,
+    link: &Link,
+    consume: basic::Consume,
+    mut is_consuming: bool,
+    is_paused: &AtomicBool,
+    orders: &Orders,
+) {
+    loop {
+        tokio::time::sleep(BINDINGS_INTERVAL).await;
+        if is_paused.load(Relaxed) && !is_unbound(host, link) {
+            is_paused.store(false, Relaxed);
+        }
+        if is_consuming == is_paused.load(Relaxed) {
+            is_consuming = !is_consuming;
+            let method = if is_consuming {
+                basic::AMQPMethod::Consume(basic::Consume { nowait: true, ..consume.clone() })
+            } else {
+                basic::AMQPMethod::Cancel(basic::Cancel { consumer_tag: consume.consumer_tag.clone(), nowait: true })
+            };
+            encode::method(&mut orders.lock(), CHANNEL, &AMQPClass::Basic(method));
+            // The transfer runs on this task, and must be polled again to send the method.
+            tokio::task::yield_now().await;
+        }
+    }
 }
 
 /// Whether a link that is still defined uses the same upstream queue, as it does after its upstream was renamed.
