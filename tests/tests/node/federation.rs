@@ -160,12 +160,15 @@ fn a_renamed_upstream_keeps_the_backlog_of_its_link() {
     here.call(queue_bind("q", "fed.x", ""));
     eventually("the link runs", || status(&down) == "running");
     let set_second = |is_stopped: bool| {
-        let value = json!({"uri": up.url(), "reconnect-delay": 0.2, "stopped": is_stopped});
+        // Another name of the same broker.
+        let uri = up.url().replace("127.0.0.1", "localhost");
+        let value = json!({"uri": uri, "reconnect-delay": 0.2, "stopped": is_stopped});
         down.ctl_ok(&["set_parameter", "federation-upstream", "up2", &value.to_string()]);
     };
     set_second(true);
     down.ctl_ok(&["clear_parameter", "federation-upstream", "up"]);
     eventually("the first link has ended", || up.ctl_ok(&["list_connections", "-s", "user"]).lines().count() == 1);
+    eventually("the cleanup has ended", || down.log().contains("keeping the upstream queue"));
     there.publish("", queue, "waiting");
     there.has_ready(queue, 1);
     set_second(false);

@@ -17,9 +17,9 @@ use tokio::sync::watch;
 use super::received::Received;
 use super::upstream::Upstream;
 use crate::client::{CHANNEL, Client};
-use crate::definition::AckMode;
+use crate::definition::{AckMode, STOPPED};
 use crate::error::Error;
-use crate::host::{Binding, Host, Job, Link, LinkKind};
+use crate::host::{Assigned, Binding, Host, Job, Link, LinkKind};
 use crate::run::{NOT_FOUND, declare};
 use crate::status::{State, Status};
 use crate::transfer::{Orders, Outcome, Plan, Transfer};
@@ -310,33 +310,59 @@ async fn follow_pause(
     }
 }
 
-/// Whether a link that is still defined uses the same upstream queue, as it does after its upstream was renamed.
-fn is_shared(host: &dyn Host, link: &Link, upstream: &Upstream) -> bool {
-    let queues = |link: &Link, upstream: &Upstream| -> Vec<_> {
-        let broker = |uri: &Uri| uri.remote.as_ref().map(|remote| (remote.host.to_lowercase(), remote.port));
-        let queue = |uri: &Uri| (broker(uri), uri.vhost.clone(), queue_name(host, link, upstream, &uri.vhost));
-        upstream.uris.iter().map(queue).collect()
+/// The links that are still defined and have this queue name and virtual host on their upstream, which can be any broker.
+fn links_with_queue(host: &dyn Host, vhost: &str, queue: &str) -> Vec<(Link, Upstream)> {
+    let with_queue = |assigned: Assigned| {
+        let Job::Link(link) = assigned.job else { return None };
+        let mut upstream = Upstream::of(&link).ok().filter(|_| link.kind == LinkKind::Exchange)?;
+        upstream.uris.retain(|uri| uri.vhost == vhost);
+        (!upstream.uris.is_empty() && queue_name(host, &link, &upstream, vhost) == queue).then_some((*link, upstream))
     };
-    let own = queues(link, upstream);
-    host.assigned().iter().any(|assigned| match &assigned.job {
-        Job::Link(other) if other.kind == LinkKind::Exchange => {
-            Upstream::of(other).is_ok_and(|it| queues(other, &it).iter().any(|queue| own.contains(queue)))
-        }
-        _ => false,
-    })
+    host.assigned().into_iter().filter_map(with_queue).collect()
 }
 
-/// Deletes the upstream queue and exchanges of a removed link.
+/// Whether a link may use the broker with this cluster name. A broker can have many addresses, so only a different cluster name
+/// rules that out. A stopped link must not connect, so its cluster name is unknown.
+///
+/// # Errors
+/// The link's upstream is unreachable.
+async fn may_use_broker(
+    host: &dyn Host,
+    link: &Link,
+    upstream: &Upstream,
+    cluster: Option<&str>,
+) -> Result<bool, Error> {
+    if link.value[STOPPED] == true {
+        return Ok(true);
+    }
+    let other = Client::open_any(host, &upstream.uris, "Federation link").await?;
+    let is_different = other.cluster_name.as_deref().zip(cluster).is_some_and(|(one, two)| one != two);
+    other.close().await?;
+    Ok(!is_different)
+}
+
+/// Deletes the upstream queue and exchanges of a removed link, unless another link may use them, as it does after a rename.
 ///
 /// # Errors
 /// As [`run`].
 pub(crate) async fn clean_up(host: &Arc<dyn Host>, link: &Link) -> Result<(), Error> {
     let upstream = Upstream::of(link).map_err(Error::Impossible)?;
-    if link.kind == LinkKind::Queue || upstream.leaves_all || is_shared(&**host, link, &upstream) {
+    if link.kind == LinkKind::Queue || upstream.leaves_all {
         return Ok(());
     }
     let mut source = Client::open_any(&**host, &upstream.uris, "Federation link").await?;
     let queue = queue_name(&**host, link, &upstream, &source.vhost);
+    let cluster = source.cluster_name.clone();
+    for (other, its_upstream) in links_with_queue(&**host, &source.vhost, &queue) {
+        if may_use_broker(&**host, &other, &its_upstream, cluster.as_deref()).await? {
+            tracing::info!(
+                queue,
+                upstream = other.upstream,
+                "keeping the upstream queue of a removed federation link: another link may use it"
+            );
+            return source.close().await;
+        }
+    }
     for suffix in ["A", "B"] {
         delete_exchange(&mut source, &Name::new(&format!("{queue} {suffix}"))?).await?;
     }
