@@ -7,6 +7,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use storage::{File, TolerantReader};
 
 use crate::chunk::{HEADER_BYTES, Header};
@@ -125,9 +126,22 @@ pub struct Reader {
     awaits_repair: bool,
 }
 
+/// The segment file that a reader has open. The deletion of the stream closes it, because an idle reader would keep its space allocated.
+pub(crate) struct ReaderFile(Mutex<Option<Arc<TolerantReader>>>);
+
+impl ReaderFile {
+    fn get(&self) -> Option<Arc<TolerantReader>> {
+        self.0.lock().clone()
+    }
+
+    pub(crate) fn close(&self) {
+        *self.0.lock() = None;
+    }
+}
+
 struct Place {
     segment: Segment,
-    file: TolerantReader,
+    file: Arc<ReaderFile>,
     position: u64,
     /// When `segment` was copied from the view.
     refreshed_at: Instant,
@@ -253,10 +267,11 @@ impl Reader {
         &self.stream
     }
 
-    /// Whether the stream was deleted or closed, and the reader has returned the rest of its current segment.
+    /// Whether the stream was deleted, or it was closed and the reader has returned the rest of its current segment.
     #[must_use]
     pub fn has_ended(&self) -> bool {
-        self.stream.has_ended() && self.place.as_ref().is_none_or(|place| place.position >= place.segment.bytes)
+        let is_exhausted = |place: &Place| place.position >= place.segment.bytes || place.file.get().is_none();
+        self.stream.has_ended() && self.place.as_ref().is_none_or(is_exhausted)
     }
 
     /// Moves to another position.
@@ -342,7 +357,7 @@ impl Reader {
 
     /// Fails if a bad block is the cause of a checksum mismatch. The next call reads the chunk again, because the error can be transient.
     fn fail_if_unreadable(&mut self) -> io::Result<()> {
-        let Some(error) = self.place.as_ref().and_then(|place| place.file.bad_block()) else { return Ok(()) };
+        let Some(error) = self.place.as_ref().and_then(|place| place.file.get()?.bad_block()) else { return Ok(()) };
         (self.place, self.repair_requested) = (None, None);
         Err(io::Error::other(error))
     }
@@ -393,6 +408,8 @@ impl Reader {
             };
             self.ahead = (0, Bytes::new());
             let is_at_end = position >= segment.bytes;
+            let file = Arc::new(ReaderFile(Mutex::new(Some(Arc::new(file)))));
+            self.stream.view.lock().add_reader_file(&file)?;
             self.place = Some(Place { segment, file, position, refreshed_at: now, written_after: None });
             if !is_at_end {
                 return Ok(true);
@@ -403,13 +420,14 @@ impl Reader {
     /// The chunk at this place. `None`: it is passed over.
     fn look(&mut self) -> Result<Option<ChunkRef>, ReadError> {
         let place = self.place.as_mut().expect("the segment was located earlier");
+        let segment_file = place.file.get().ok_or(ReadError::Deleted)?;
         let (position, left) = (place.position, place.segment.bytes - place.position);
         let head_bytes = usize::try_from(left).map_or(MAX_HEAD_BYTES, |left| left.min(MAX_HEAD_BYTES));
         let mut bytes = slice_at(&self.ahead, position);
         if bytes.len() < head_bytes {
             let wanted = usize::try_from(left).map_or(self.ahead_bytes, |left| left.min(self.ahead_bytes));
             let mut buffer = vec![0; wanted];
-            let read = place.file.read_at(&mut buffer, position)?;
+            let read = segment_file.read_at(&mut buffer, position)?;
             buffer.truncate(read);
             bytes = buffer.into();
             self.ahead = (position, bytes.clone());
@@ -419,7 +437,7 @@ impl Reader {
             if !self.await_repair() {
                 self.fail_if_unreadable()?;
                 self.fail_if_repairable()?;
-                self.skip_corrupt_header()?;
+                self.skip_corrupt_header(&segment_file)?;
             }
             return Ok(None);
         };
@@ -438,11 +456,11 @@ impl Reader {
             self.ahead_bytes = LEAST_AHEAD;
             // A truncated file fails the checksum.
             let mut buffer = vec![0; data_bytes];
-            let read = place.file.read_at(&mut buffer, data_at)?;
+            let read = segment_file.read_at(&mut buffer, data_at)?;
             buffer.truncate(read);
             Some(buffer.into())
         };
-        let (file, name, stream) = (Arc::clone(place.file.file()), place.segment.name, self.stream.id);
+        let (file, name, stream) = (Arc::clone(segment_file.file()), place.segment.name, self.stream.id);
         if header.first_offset > self.next_offset && !self.skip_to(header.first_offset)? {
             return Ok(None);
         }
@@ -488,8 +506,8 @@ impl Reader {
     }
 
     /// Continues with the next chunk that can be located, or with the next segment.
-    fn skip_corrupt_header(&mut self) -> io::Result<()> {
-        let Place { segment, file, position, .. } = self.place.as_mut().expect("the reader has a position");
+    fn skip_corrupt_header(&mut self, file: &TolerantReader) -> io::Result<()> {
+        let Place { segment, position, .. } = self.place.as_mut().expect("the reader has a position");
         let (files, from) = (&self.stream.files, *position);
         let next = segment::place_after(files, segment, file, from, self.next_offset)?;
         *position = next.map_or(segment.bytes, |next| next.position);

@@ -11,8 +11,10 @@ use storage::File;
 use storage::fs::{Inode, is_displaced};
 
 use crate::chunk::{ChunkBuilder, Header};
+use crate::error::ReadError;
 use crate::files::{Files, Name};
 use crate::index::{EVERY_BYTES, Place};
+use crate::reader::ReaderFile;
 use crate::record::Record;
 use crate::repair::Repairs;
 use crate::segment::{FIRST_CHUNK, LastChunk, MAGIC, Segment};
@@ -164,8 +166,20 @@ pub(crate) struct View {
     pub(crate) has_new_segment: bool,
     /// The wakers of the readers at the end. Each reader owns its waker, so an idle stream does not keep closed connections allocated.
     waiting: Vec<Weak<Waker>>,
+    /// The open files of the readers. Each reader owns its file.
+    reader_files: Vec<Weak<ReaderFile>>,
     /// How often those who waited were woken.
     pub(crate) wakes: u64,
+}
+
+/// Appends a weak reference. Removes the dead references before the list grows.
+fn push_weak<T>(list: &mut Vec<Weak<T>>, value: &Arc<T>) {
+    if list.len() == list.capacity() {
+        list.retain(|value| value.strong_count() > 0);
+        // The spare capacity amortizes this pass.
+        list.reserve(list.len());
+    }
+    list.push(Arc::downgrade(value));
 }
 
 impl View {
@@ -178,12 +192,16 @@ impl View {
     }
 
     pub(crate) fn add_waiting(&mut self, waker: &Arc<Waker>) {
-        if self.waiting.len() == self.waiting.capacity() {
-            self.waiting.retain(|waker| waker.strong_count() > 0);
-            // The spare capacity amortizes this pass.
-            self.waiting.reserve(self.waiting.len());
+        push_weak(&mut self.waiting, waker);
+    }
+
+    /// Registers a file to be closed when the stream is deleted. Fails if that has already happened.
+    pub(crate) fn add_reader_file(&mut self, file: &Arc<ReaderFile>) -> Result<(), ReadError> {
+        if self.is_deleted {
+            return Err(ReadError::Deleted);
         }
-        self.waiting.push(Arc::downgrade(waker));
+        push_weak(&mut self.reader_files, file);
+        Ok(())
     }
 
     pub(crate) fn take_waiting(&mut self) -> Vec<Waker> {
@@ -306,6 +324,7 @@ impl Stream {
             *writer = Writer::default();
             let mut view = self.view.lock();
             view.is_deleted = true;
+            view.reader_files.drain(..).filter_map(|file| file.upgrade()).for_each(|file| file.close());
             view.copies += 1;
             let segments = std::mem::take(&mut view.segments);
             view.deleted_segments.extend(segments);

@@ -114,6 +114,20 @@ fn a_reader_at_the_end_is_woken_by_what_comes_and_by_the_end_of_the_stream() {
 }
 
 #[test]
+fn a_deletion_closes_the_segment_of_an_idle_reader() {
+    let streams = open(&SimFs::new(1));
+    let stream = streams.of(7);
+    (0..3).for_each(|_| append(&stream, 1, 0));
+    let mut reader = stream.reader(OffsetSpec::First, None).expect("it can be read");
+    assert!(reader.next_chunk().expect("it can be read").is_some());
+    assert!(stream.close() && !reader.has_ended());
+    streams.delete(7);
+    assert!(reader.has_ended());
+    assert!(matches!(reader.next_chunk(), Err(ReadError::Deleted)));
+    assert_eq!(reader.next_offset(), 1, "a consumer continues there on another replica");
+}
+
+#[test]
 fn an_idle_stream_keeps_only_the_wakers_of_live_readers() {
     let streams = open(&SimFs::new(1));
     let stream = streams.of(7);
