@@ -224,9 +224,7 @@ impl Outlet {
     /// Shares the deduplication keys of a stored message with the other nodes. Forgets those of a rejected message.
     pub fn look_after_keys(&self, keys: Vec<Claim>, vhost: Option<&Vhost>, is_refused: bool) {
         if let Some(vhost) = vhost.filter(|_| !is_refused) {
-            keys.into_iter()
-                .map(Claim::stored)
-                .for_each(|it| self.shards.peers().send_exchange_state(vhost.name(), || it));
+            keys.into_iter().map(Claim::stored).for_each(|it| self.shards.peers().exchange_changed(vhost.name(), &it));
         }
     }
 }

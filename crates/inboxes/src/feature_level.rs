@@ -55,6 +55,8 @@ impl FeatureLevel {
     pub const FORMER_ROUTES: Self = Self(17);
     /// The metadata change that readmits a replaced member.
     pub const READMISSION: Self = Self(17);
+    /// Exchange state with stamps, which is sent in acknowledged pieces.
+    pub const EXCHANGE_STAMPS: Self = Self(18);
     /// The level of this build.
-    pub const CURRENT: Self = Self::FORMER_ROUTES;
+    pub const CURRENT: Self = Self::EXCHANGE_STAMPS;
 }

@@ -68,8 +68,12 @@ pub enum MetadataInput {
 pub enum ExchangeStateSync {
     /// Requests the state of all exchanges.
     Request,
-    /// State of one exchange in this virtual host.
+    /// State of one exchange in this virtual host, to or from a node without stamps.
     State { vhost: Box<str>, state: topology::ExchangeState },
+    /// The bytes at this offset of an encoded batch of states. The sender waits for the acknowledgement before its next piece.
+    Piece { number: u64, offset: usize, is_last: bool, bytes: bytes::Bytes },
+    /// Acknowledges the piece with this number.
+    Ack { number: u64 },
     /// Ends the response to a request.
     Done,
 }

@@ -38,7 +38,7 @@ use amqp::Exception;
 use bytes::Bytes;
 use cluster::{Event as GroupEvent, LeaseTerm, MemberId, ProposeError, SnapshotId};
 use durable::METADATA;
-use inboxes::{Connections, ExchangeStateSync, MetadataInput, Payload, Progress, ReplyTo};
+use inboxes::{Connections, MetadataInput, Payload, Progress, ReplyTo};
 use metadata::events::Cause;
 use metadata::{
     AdminOp, Applied, CLUSTER_NAME, Change, ClusterOp, NodeRecord, Op, OwnerNode, PLACE_BITS, Vhost, admin,
@@ -253,9 +253,7 @@ impl ReplicatedMetadata {
                     self.greet_leader();
                     self.send_all_again();
                 }
-                if self.shards.directory().knows_metadata() {
-                    self.peers.send(member, &NodeMessage::ExchangeStateSync(ExchangeStateSync::Request));
-                }
+                self.exchange_states.link_opened(member, &self.shards);
             }
             MetadataInput::ExchangeStateSync(from, recall) => self.exchange_states.receive(from, recall, &self.shards),
             MetadataInput::CatchUp(reply_to) => self.lease.wait(self.peers.now(), reply_to),

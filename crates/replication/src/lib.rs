@@ -42,11 +42,11 @@ pub use membership::quorum_check::{HealthyCluster, QuorumCheck, QuorumError, has
 pub use membership::stored_formation::{self, StoredFormation, store_joined};
 pub use membership::{ClusterNode, Dismissal, MAX_ADDRESS_BYTES, Membership, ShardMap, record_truncation};
 pub use metadata_handle::MetadataHandle;
-pub use peers::{IncomingRequest, MAX_QUEUED_REQUESTS, PeerState, Peers};
+pub use peers::{ExchangeLink, IncomingRequest, MAX_QUEUED_REQUESTS, PeerState, Peers};
 pub use settings::{ClusterSettings, is_name_of};
 pub use start_error::{DataLoss, StartError};
 pub use table::{Announcement, InlineLimits, InlineTurn, ShardLoad, ShardTable};
 pub use time::{CLOCK_TOLERANCE_MS, ClockStatus, ClusterTime};
 pub use timeouts::Timeouts;
 pub use transport::{CommandConnection, Credentials};
-pub use wire::{NodeMessage, PeerRequest, ShardStatus, encode_batch};
+pub use wire::{ExchangeStateBatch, NodeMessage, PeerRequest, ShardStatus, encode_batch};

@@ -5,14 +5,14 @@
 //!
 //! The confirm of a dropped duplicate stands for the first message with its key, so it waits for the result of that [`Original`].
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use amqp::{FieldTable, Properties};
 use parking_lot::Mutex;
 use queue::Message;
 
-use super::exchange_state::{ExchangeState, MAX_TOLD_BYTES};
+use super::exchange_state::{ExchangeState, Stamp, StateChange, StateCursor, next_time};
 use super::headers::{HeaderSource, HeaderValue, MessageHeaders};
 use super::original::Original;
 use super::{Clock, field_value};
@@ -27,9 +27,8 @@ const PERSISTENCE: &str = "x-cache-persistence";
 const MAX_BYTES: usize = 64 * 1024 * 1024;
 /// What a key takes beside its bytes, about.
 const KEY_OVERHEAD: usize = 96;
-
-/// The order in which keys came is tidied up when most of it is about keys that are forgotten; below so many it is left alone.
-const SMALL: usize = 64;
+/// A longer key is not replicated, because inter-node messages have a maximum size.
+const MAX_REPLICATED_KEY_BYTES: usize = 1 << 20;
 
 pub(super) type Key = Arc<[u8]>;
 
@@ -74,60 +73,51 @@ pub(crate) struct Seen {
 #[derive(Debug, Default)]
 struct Keys {
     live: HashMap<Key, SeenKey>,
-    /// In the order in which they came. One whose number is another by now was seen again, or forgotten.
-    order: VecDeque<(Key, u64)>,
+    /// The same keys, sorted by the time of their stamps.
+    order: BTreeSet<(u64, Key)>,
     bytes: usize,
-    next: u64,
+    /// The highest time that a key has had.
+    last_time: u64,
 }
 
 #[derive(Debug)]
 struct SeenKey {
-    /// Until when the key counts, in milliseconds since 1970.
+    /// When the key expires, in milliseconds since the Unix epoch.
     until_ms: u64,
-    number: u64,
+    /// The time of its stamp.
+    time: u64,
+    /// Its message was published on this node.
+    is_local: bool,
     /// Set until the key's message is stored.
     original: Option<Original>,
 }
 
 impl Keys {
-    /// What is known of a key that counts.
+    /// Finds a key that has not expired.
     fn find(&self, key: &[u8], now: u64) -> Option<&SeenKey> {
         self.live.get(key).filter(|seen| seen.until_ms > now)
     }
 
-    /// Remembers a key that does not count, and forgets others if there are more than `size`.
-    fn add(&mut self, key: &Key, until_ms: u64, original: Option<Original>, now: u64, size: usize) {
+    /// Adds or replaces a key. Then evicts the oldest keys while they are expired or exceed the limits.
+    fn add(&mut self, key: &Key, seen: SeenKey, now: u64, size: usize) {
         self.remove(key);
-        let bytes = key.len() + KEY_OVERHEAD;
-        self.shrink(now, |keys| keys.live.len() >= size || keys.bytes + bytes > MAX_BYTES);
-        if self.order.len() > self.live.len() * 2 + SMALL {
-            let Self { live, order, .. } = self;
-            order.retain(|(key, number)| live.get(key).is_some_and(|seen| seen.number == *number));
+        self.last_time = self.last_time.max(seen.time);
+        self.bytes += key.len() + KEY_OVERHEAD;
+        self.order.insert((seen.time, Arc::clone(key)));
+        self.live.insert(Arc::clone(key), seen);
+        while let Some((_, oldest)) = self.order.first() {
+            if self.live.len() <= size && self.bytes <= MAX_BYTES && self.find(oldest, now).is_some() {
+                return;
+            }
+            let oldest = Arc::clone(oldest);
+            self.remove(&oldest);
         }
-        let number = self.next;
-        self.next += 1;
-        self.bytes += bytes;
-        self.live.insert(Arc::clone(key), SeenKey { until_ms, number, original });
-        self.order.push_back((Arc::clone(key), number));
     }
 
     fn remove(&mut self, key: &Key) {
-        if self.live.remove(key).is_some() {
+        if let Some((key, seen)) = self.live.remove_entry(key) {
             self.bytes -= key.len() + KEY_OVERHEAD;
-        }
-    }
-
-    /// Forgets the oldest ones while `too_many`, and what is over at the old end.
-    fn shrink(&mut self, now: u64, too_many: impl Fn(&Self) -> bool) {
-        while let Some((key, number)) = self.order.front() {
-            let counts = self.find(key, now).is_some_and(|seen| seen.number == *number);
-            if counts && !too_many(self) {
-                return;
-            }
-            let (key, number) = self.order.pop_front().expect("the entry was checked above");
-            if self.live.get(&key).is_some_and(|seen| seen.number == number) {
-                self.remove(&key);
-            }
+            self.order.remove(&(seen.time, key));
         }
     }
 }
@@ -138,8 +128,8 @@ impl Keys {
 pub struct Claim {
     seen: Arc<Seen>,
     key: Key,
-    /// The key can expire and return with another message, which then has a higher number.
-    number: u64,
+    /// The key can expire and return with another message, which then has a higher time.
+    time: u64,
     original: Original,
 }
 
@@ -154,17 +144,13 @@ impl Claim {
         self.original.set_committed();
     }
 
-    /// All queues have accepted the message. Returns the state for the other nodes.
-    pub fn stored(self) -> ExchangeState {
-        let until_ms =
-            self.seen.keys.lock().live.get_mut(&self.key).filter(|it| it.number == self.number).map(|seen| {
-                seen.original = None;
-                seen.until_ms
-            });
+    /// All queues have accepted the message. Returns the change for the other nodes.
+    pub fn stored(self) -> StateChange {
+        if let Some(seen) = self.seen.keys.lock().live.get_mut(&self.key).filter(|it| it.time == self.time) {
+            seen.original = None;
+        }
         self.original.set_result(true);
-        let key =
-            until_ms.filter(|_| self.key.len() <= MAX_TOLD_BYTES).map(|until_ms| (Arc::clone(&self.key), until_ms));
-        ExchangeState { keys: key.into_iter().collect(), ..ExchangeState::of(&self.seen.exchange) }
+        StateChange { exchange: Arc::clone(&self.seen.exchange), time: self.time }
     }
 }
 
@@ -174,7 +160,7 @@ impl Drop for Claim {
             return;
         }
         let mut keys = self.seen.keys.lock();
-        if keys.live.get(&self.key).is_some_and(|seen| seen.number == self.number) {
+        if keys.live.get(&self.key).is_some_and(|seen| seen.time == self.time) {
             keys.remove(&self.key);
         }
         drop(keys);
@@ -201,23 +187,34 @@ impl Seen {
         Self { exchange: Arc::clone(exchange), size, ttl_ms, clock, keys: Mutex::default() }
     }
 
-    /// Another node has seen a key.
-    pub(super) fn learn(&self, key: &Key, until_ms: u64) {
-        let now = (self.clock)();
-        let mut keys = self.keys.lock();
-        if until_ms > now && keys.find(key, now).is_none() {
-            keys.add(key, until_ms, None, now, self.size);
+    /// Merges a page from another node.
+    pub(super) fn merge(&self, state: &ExchangeState) {
+        let (now, mut keys) = ((self.clock)(), self.keys.lock());
+        for (index, (key, until_ms)) in state.keys.iter().enumerate() {
+            if *until_ms > now && keys.find(key, now).is_none() {
+                let time = state.stamps.get(index).map_or_else(|| next_time(self.clock, keys.last_time), |it| it.time);
+                keys.add(key, SeenKey { until_ms: *until_ms, time, is_local: false, original: None }, now, self.size);
+            }
         }
     }
 
-    /// All keys whose messages arrived, in the order in which they came, and until when they count.
-    pub(super) fn all(&self) -> Vec<(Key, u64)> {
-        let (now, keys) = ((self.clock)(), self.keys.lock());
-        let known = |(key, number): &(Key, u64)| {
-            let seen = keys.find(key, now).filter(|seen| seen.number == *number && seen.original.is_none())?;
-            Some((Arc::clone(key), seen.until_ms))
-        };
-        keys.order.iter().filter_map(known).collect()
+    /// Reads the next page of the keys whose messages are stored.
+    pub(super) fn read(&self, cursor: &mut StateCursor, budget: &mut usize) -> ExchangeState {
+        let (now, keys, is_resync) = ((self.clock)(), self.keys.lock(), cursor.is_resync);
+        cursor.times.end = cursor.times.end.min(keys.last_time.saturating_add(1));
+        let first: (u64, Key) = (cursor.times.start, Vec::new().into());
+        let entries = keys.order.range(first..).map(|(time, key)| {
+            let seen = keys.find(key, now).filter(|seen| {
+                seen.original.is_none() && (is_resync || seen.is_local) && key.len() <= MAX_REPLICATED_KEY_BYTES
+            });
+            (*time, seen.map(|seen| (key.len(), (key, seen))))
+        });
+        let page = cursor.take_page(entries, budget);
+        ExchangeState {
+            keys: page.iter().map(|&(key, seen)| (Arc::clone(key), seen.until_ms)).collect(),
+            stamps: page.iter().map(|(_, seen)| Stamp { time: seen.time, origin: 0 }).collect(),
+            ..ExchangeState::of(&self.exchange)
+        }
     }
 
     /// Looks at a message, and remembers it.
@@ -234,8 +231,9 @@ impl Seen {
             return Sight::Duplicate(seen.original.clone());
         }
         let (until_ms, original) = (ttl_ms.map_or(u64::MAX, |ms| now.saturating_add(ms)), Original::new());
-        keys.add(&key, until_ms, Some(original.clone()), now, self.size);
-        Sight::New(Claim { seen: Arc::clone(self), key, number: keys.next - 1, original })
+        let time = next_time(self.clock, keys.last_time);
+        keys.add(&key, SeenKey { until_ms, time, is_local: true, original: Some(original.clone()) }, now, self.size);
+        Sight::New(Claim { seen: Arc::clone(self), key, time, original })
     }
 }
 
@@ -280,6 +278,11 @@ mod tests {
         let mut headers = FieldTable::default();
         headers.insert("x-deduplication-header".into(), key);
         headers
+    }
+
+    fn all(seen: &Seen) -> ExchangeState {
+        let mut budget = usize::MAX;
+        seen.read(&mut StateCursor::resync(), &mut budget)
     }
 
     /// Whether the message is new; then it arrives.
@@ -331,16 +334,28 @@ mod tests {
         };
         let (first, second) = (keep(1), keep(2));
         assert!(matches!(here.look(&key(2)), Sight::Duplicate(Some(_))));
-        assert_eq!(here.all(), []);
-        assert_eq!(first.stored().keys, here.all());
-        let learn = |keys: &[(Key, u64)]| keys.iter().for_each(|(key, until_ms)| there.learn(key, *until_ms));
-        learn(&here.all());
+        assert_eq!(all(&here).keys, []);
+        drop(first.stored());
+        there.merge(&all(&here));
         assert!(!arrives(&there, &key(1)) && arrives(&there, &key(2)), "the second one was unconfirmed");
-        learn(&second.stored().keys);
+        drop(second.stored());
         assert!(matches!(here.look(&key(2)), Sight::Duplicate(None)));
-        assert_eq!(here.all().len(), 2);
-        (3..6).for_each(|number| learn(&keep(number).stored().keys));
-        assert_eq!(there.all(), here.all(), "each has as many as it may");
+        assert_eq!(all(&here).keys.len(), 2);
+        (3..6).for_each(|number| drop(keep(number).stored()));
+        there.merge(&all(&here));
+        assert_eq!(all(&there), all(&here), "each has as many as it may");
+    }
+
+    #[test]
+    fn the_keys_of_a_stale_node_do_not_evict_newer_keys() {
+        let (stale, current) = (seen(3), seen(3));
+        let key = |number| message(AMQPValue::LongInt(number));
+        assert!((0..3).all(|number| arrives(&stale, &key(number))));
+        current.merge(&all(&stale));
+        assert!((3..6).all(|number| arrives(&current, &key(number))));
+        current.merge(&all(&stale));
+        stale.merge(&all(&current));
+        assert!(!(3..6).any(|number| arrives(&current, &key(number)) || arrives(&stale, &key(number))));
     }
 
     #[test]

@@ -94,7 +94,8 @@ impl Exchange {
         let mut arguments = d.arguments.inner().clone();
         arguments.remove(DECLARED_BY);
         arguments.remove(RABBITMQ_HASHING);
-        let history = (routes_as == ExchangeKind::RecentHistory).then(|| Arc::new(History::new(&name, d.arguments)));
+        let history =
+            (routes_as == ExchangeKind::RecentHistory).then(|| Arc::new(History::new(&name, d.arguments, clock)));
         Self {
             name,
             kind,

@@ -83,7 +83,7 @@ pub use self::duplicates::{Claim, has_deduplication_key, key_of_message};
 pub use self::erlang_hash::{arguments_hash, hash_bucket};
 pub use self::exchange::{DECLARED_BY, Exchange, ExchangeDeclare, remove_invalid_alternate};
 pub use self::exchange_kind::ExchangeKind;
-pub use self::exchange_state::ExchangeState;
+pub use self::exchange_state::{ExchangeState, Stamp, StateChange, StateCursor};
 pub use self::field_value::integer;
 pub use self::field_value::type_name;
 pub use self::happenings::{BindingFacts, ExchangeFacts, Happening, argument_terms};

@@ -3,7 +3,7 @@
 use amq_protocol::protocol::{AMQPClass, BasicProperties, basic, confirm};
 use amq_protocol::types::{AMQPValue, FieldTable};
 use warrenmq_tests::cluster::Cluster;
-use warrenmq_tests::methods::{exchange_declare, publish, queue_bind, queue_declare, table, text};
+use warrenmq_tests::methods::{exchange_declare, publish, queue_bind, queue_declare, queue_delete, table, text};
 use warrenmq_tests::wire::Payload;
 use warrenmq_tests::{Wire, With, eventually};
 
@@ -184,6 +184,40 @@ fn what_an_exchange_remembers_is_known_to_the_nodes_that_stay_and_to_those_that_
     cluster.start_missing();
     assert!(!(0..KEYS).any(|key| Keys::open(&cluster, 0).passes(key)));
     has_history(&cluster, 0, "later");
+}
+
+#[test]
+fn recent_history_converges_after_a_network_partition() {
+    let (cluster, links) = Cluster::start_with_proxies("", |_| {});
+    cluster.is_whole();
+    let mut a = Wire::open(cluster.node(0));
+    let length = table([("x-recent-history-length", AMQPValue::LongInt(1))]);
+    a.call(exchange_declare("last", "x-recent-history").with(|m| (m.durable, m.arguments) = (true, length)));
+    a.call(confirm::Select::default());
+    let mut queues = 0;
+    let mut await_replay = |body: &str| {
+        let mut c = Wire::open(cluster.node(2));
+        eventually("a new binding receives the last message", || {
+            queues += 1;
+            let queue = format!("q{queues}");
+            c.call(queue_declare(&queue).with(|m| m.exclusive = true));
+            c.call(queue_bind(&queue, "last", ""));
+            let replayed = c.take_text(&queue);
+            c.call(queue_delete(&queue));
+            replayed.as_deref() == Some(body)
+        });
+    };
+    send(&mut a, "last", "", table([]), "old");
+    a.all_confirmed(1..=1);
+    await_replay("old");
+    // The message needs several pieces.
+    let new = "n".repeat(100_000);
+    (0..2).for_each(|node| links.sever(node, 2));
+    send(&mut a, "last", "", table([]), &new);
+    a.all_confirmed(2..=2);
+    links.unblock(&[(0, 2), (2, 0), (1, 2), (2, 1)]);
+    cluster.is_whole();
+    await_replay(&new);
 }
 
 #[test]

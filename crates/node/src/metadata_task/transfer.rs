@@ -98,6 +98,8 @@ impl ReplicatedMetadata {
             self.state.applied = index;
             shards.directory().set_metadata_applied(index.0);
         });
+        // The snapshot has replaced the exchanges, and has none of their state.
+        self.exchange_states.resync(&self.peers);
         for queue in own_queues.into_iter().filter(|queue| !self.state.homes.contains_key(queue)) {
             let delete = Op::Delete { queue, if_unused: false, if_empty: false, token: None };
             shards.send_ops(shards.table().slot(shards.table().memory_location(queue)), vec![delete]);

@@ -1,6 +1,7 @@
 //! This node's identity and clock, and its links to the other nodes.
 
 mod disk_alarms;
+mod exchange_link;
 mod features;
 mod pause_detector;
 mod requests;
@@ -16,16 +17,17 @@ use bytes::Bytes;
 use cluster::MemberId;
 use cluster::formation::Id;
 use cluster::wire::{Class, Outgoing, encode_user};
-use inboxes::{ExchangeStateSync, ReplyKey, names};
+use inboxes::{ReplyKey, names};
 use metadata::{NodeRecord, OwnerNode};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use rustc_hash::FxHashMap;
 use storage::Snapshots;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
-use topology::ExchangeState;
+use topology::StateChange;
 
 use self::disk_alarms::DiskAlarms;
+pub use self::exchange_link::ExchangeLink;
 use self::pause_detector::PauseDetector;
 use self::requests::Requests;
 pub use self::requests::{IncomingRequest, MAX_QUEUED_REQUESTS};
@@ -385,14 +387,17 @@ impl Peers {
         self.connected().into_iter().for_each(|member| self.send(member, message));
     }
 
-    /// Broadcasts new state of an exchange. `state` is called only if a node is connected. A node misses it if its link is too slow.
-    pub fn send_exchange_state(&self, vhost: &str, state: impl FnOnce() -> ExchangeState) {
-        let links: Vec<_> = self.connected().into_iter().filter_map(|member| self.link(member)).collect();
-        if !links.is_empty() {
-            let update = ExchangeStateSync::State { vhost: vhost.into(), state: state() };
-            let parts = NodeMessage::ExchangeStateSync(update).encode();
-            links.iter().for_each(|link| link.send_optional(encode_user(parts.clone(), Class::User)));
+    /// Schedules a new entry of an exchange's state for all connected nodes.
+    pub fn exchange_changed(&self, vhost: &str, change: &StateChange) {
+        for link in self.links.read().values() {
+            link.exchange_backlog.lock().add(vhost, change);
+            link.exchange_changed.notify_one();
         }
+    }
+
+    /// The current link to a node, for the transfer of exchange state.
+    pub fn exchange_link(&self, member: MemberId) -> Option<ExchangeLink> {
+        self.link(member).map(ExchangeLink)
     }
 
     pub(crate) fn send_raft(&self, messages: Vec<(MemberId, Outgoing)>) {

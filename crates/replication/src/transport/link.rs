@@ -20,6 +20,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::io::AsyncWrite;
 use tokio::sync::Notify;
 
+use super::ExchangeBacklog;
 use super::handshake::Writer;
 
 /// The most bytes that leave the outbox at a time.
@@ -30,8 +31,6 @@ const MAX_IO_SLICES: usize = 64;
 const SHORT_BYTES: usize = 4096;
 /// The most bytes of Raft entries in the outbox. Further appends are dropped.
 const MAX_APPEND_BYTES: usize = 32 << 20;
-/// Further optional messages are dropped while this many bytes of them wait. They have no flow control, and delay the other user messages.
-const MAX_OPTIONAL_BYTES: usize = 2 << 20;
 
 thread_local! {
     /// While this thread corks: the links that it has to write.
@@ -51,8 +50,12 @@ pub(crate) struct Link {
     receiving: Mutex<()>,
     /// The bytes of the messages since the last [`Self::take_sent_bytes`].
     sent_bytes: AtomicUsize,
-    /// An upper bound of the bytes of optional messages in the outbox. Locked before `outbox`.
-    optional_bytes: Mutex<usize>,
+    /// Wakes the tasks in [`Self::wait_for_close`].
+    closing: Notify,
+    /// No other lock is taken while it is held.
+    pub(crate) exchange_backlog: Mutex<ExchangeBacklog>,
+    /// Wakes the task that sends the exchange backlog.
+    pub(crate) exchange_changed: Notify,
     /// The UUID of the node that opened the connection. It decides between two simultaneous connections.
     pub(crate) initiator: [u8; 16],
 }
@@ -86,7 +89,9 @@ impl Link {
             closed: AtomicBool::new(false),
             receiving: Mutex::default(),
             sent_bytes: AtomicUsize::new(0),
-            optional_bytes: Mutex::new(0),
+            closing: Notify::new(),
+            exchange_backlog: Mutex::default(),
+            exchange_changed: Notify::new(),
             initiator,
         })
     }
@@ -114,19 +119,6 @@ impl Link {
         if !(is_corked || is_short && was_empty && self.write_now()) {
             self.ready.notify_one();
         }
-    }
-
-    /// Sends a user message that the peer can do without, unless too many of them wait.
-    pub(crate) fn send_optional(self: &Arc<Self>, message: Outgoing) {
-        {
-            let mut waiting = self.optional_bytes.lock();
-            *waiting = self.outbox.lock().waiting_in(Class::User).min(*waiting);
-            if *waiting >= MAX_OPTIONAL_BYTES {
-                return;
-            }
-            *waiting += message.len();
-        }
-        self.send(message);
     }
 
     /// Defers the writes of this thread until it calls [`Self::uncork`], which it must do before it waits.
@@ -162,6 +154,11 @@ impl Link {
         self.outbox.lock().waiting()
     }
 
+    /// The bytes of user messages in the outbox.
+    pub(crate) fn waiting_user_bytes(&self) -> usize {
+        self.outbox.lock().waiting_in(Class::User)
+    }
+
     /// Whether entries fill half of their share of the outbox.
     pub(crate) fn is_congested(&self) -> bool {
         self.outbox.lock().waiting_in(Class::Append) >= MAX_APPEND_BYTES / 2
@@ -174,6 +171,14 @@ impl Link {
     pub(crate) fn close(&self) {
         self.closed.store(true, Ordering::Release);
         self.ready.notify_one();
+        self.closing.notify_waiters();
+    }
+
+    pub(crate) async fn wait_for_close(&self) {
+        let closing = self.closing.notified();
+        if !self.is_closed() {
+            closing.await;
+        }
     }
 
     /// Permits the receiver to handle messages until it drops the guard. Returns `None` if the link is closed.
@@ -256,23 +261,6 @@ impl Link {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_a_backlog_of_optional_messages_drops_further_ones() {
-        let message = |bytes| cluster::wire::encode_user(vec![Bytes::from(vec![0; bytes])], Class::User);
-        // No writer task runs, so the messages stay in the outbox.
-        let link = Link::new([0; 16], Box::new(tokio::io::sink()));
-        link.send(message(2 * MAX_OPTIONAL_BYTES));
-        let queued = |link: &Arc<Link>| {
-            let before = link.waiting();
-            (0..5).for_each(|_| link.send_optional(message(MAX_OPTIONAL_BYTES / 2)));
-            (link.waiting() - before) / (MAX_OPTIONAL_BYTES / 2)
-        };
-        assert_eq!(queued(&link), 2);
-        assert_eq!(queued(&link), 0);
-        assert!(link.write_now());
-        assert_eq!(queued(&link), 2);
-    }
 
     #[test]
     fn no_message_is_handled_after_a_link_is_replaced() {

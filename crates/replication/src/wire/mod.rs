@@ -20,7 +20,7 @@ use bytes::Bytes;
 use cluster::MemberId;
 use inboxes::{Event, ExchangeStateSync, FeatureLevel, Progress, Request, ShardAddress};
 use queue::{Batch, ConsumerSpec, Holding, Message, Op, QueueId};
-use topology::{ExchangeState, ShardId};
+use topology::{ExchangeState, ShardId, Stamp};
 
 use self::events::{put_event, read_event};
 use self::fields::{Reader, Writer};
@@ -281,6 +281,17 @@ impl NodeMessage {
                 put_exchange_state(&mut out, state);
             }
             Self::ExchangeStateSync(ExchangeStateSync::Done) => out.byte(17),
+            Self::ExchangeStateSync(ExchangeStateSync::Piece { number, offset, is_last, bytes }) => {
+                out.byte(24);
+                out.number(*number);
+                out.number(*offset as u64);
+                out.flag(*is_last);
+                out.shared(bytes);
+            }
+            Self::ExchangeStateSync(ExchangeStateSync::Ack { number }) => {
+                out.byte(25);
+                out.number(*number);
+            }
             Self::IsRequester { number, key } => {
                 out.byte(18);
                 out.number(*number);
@@ -389,6 +400,13 @@ fn read_message(input: &mut Reader<'_>) -> Read<NodeMessage> {
             }
             NodeMessage::Shards(statuses)
         }
+        24 => NodeMessage::ExchangeStateSync(ExchangeStateSync::Piece {
+            number: input.number()?,
+            offset: input.as_()?,
+            is_last: input.flag()?,
+            bytes: input.frame.slice_ref(std::mem::take(&mut input.rest)),
+        }),
+        25 => NodeMessage::ExchangeStateSync(ExchangeStateSync::Ack { number: input.number()? }),
         _ => return None,
     })
 }
@@ -438,8 +456,56 @@ fn read_status(input: &mut Reader<'_>) -> Read<NodeMessage> {
     })
 }
 
+/// The content of a sequence of [`ExchangeStateSync::Piece`] messages.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct ExchangeStateBatch {
+    /// The sender's applied metadata index. A receiver that has applied less may not know the exchanges yet.
+    pub metadata_index: u64,
+    /// Each state with the name of its virtual host.
+    pub states: Vec<(Box<str>, ExchangeState)>,
+}
+
+impl ExchangeStateBatch {
+    /// Encodes the batch into one buffer.
+    pub fn encode(&self) -> Bytes {
+        let mut out = Writer::default();
+        out.number(self.metadata_index);
+        for (vhost, state) in &self.states {
+            let mut item = Writer::default();
+            item.bytes(vhost.as_bytes());
+            item.number(state.cutoff);
+            item.number(state.stamps.len() as u64);
+            for stamp in &state.stamps {
+                item.number(stamp.time);
+                item.number(stamp.origin);
+            }
+            put_exchange_state(&mut item, state);
+            out.bytes(&item.finish().concat());
+        }
+        out.open.into()
+    }
+
+    /// Returns `None` if the batch is malformed.
+    pub fn decode(frame: &Bytes) -> Option<Self> {
+        let mut input = Reader { frame, rest: frame };
+        let mut batch = Self { metadata_index: input.number()?, states: Vec::new() };
+        while !input.rest.is_empty() {
+            // A reader locates messages by their distance from the end of its frame.
+            let item_frame = frame.slice_ref(input.bytes()?);
+            let mut item = Reader { frame: &item_frame, rest: &item_frame };
+            let vhost: Box<str> = item.utf8()?.into();
+            let (cutoff, mut stamps) = (item.number()?, Vec::new());
+            for _ in 0..item.number()? {
+                stamps.push(Stamp { time: item.number()?, origin: item.number()? });
+            }
+            batch.states.push((vhost, ExchangeState { stamps, cutoff, ..read_exchange_state(&mut item)? }));
+        }
+        Some(batch)
+    }
+}
+
 fn put_exchange_state(out: &mut Writer, state: &ExchangeState) {
-    let ExchangeState { exchange, is_all, keys, messages } = state;
+    let ExchangeState { exchange, is_all, keys, messages, .. } = state;
     out.bytes(exchange.as_bytes());
     out.flag(*is_all);
     out.number(keys.len() as u64);

@@ -93,6 +93,25 @@ fn exchange_state_decodes_to_itself() {
 }
 
 #[test]
+fn a_batch_of_exchange_states_keeps_its_stamps() {
+    let state = ExchangeState {
+        messages: vec![Message::from_parts(b"\0\x01k", b"\0\0", b"body")],
+        stamps: vec![topology::Stamp { time: 5, origin: 6 }],
+        cutoff: 4,
+        ..ExchangeState::of(&"x".into())
+    };
+    let batch = super::ExchangeStateBatch { metadata_index: 7, states: vec![("/".into(), state); 2] };
+    let piece = ExchangeStateSync::Piece { number: 1, offset: 2, is_last: true, bytes: batch.encode() };
+    let NodeMessage::ExchangeStateSync(ExchangeStateSync::Piece { number: 1, offset: 2, is_last: true, bytes }) =
+        sent(&NodeMessage::ExchangeStateSync(piece))
+    else {
+        panic!("the piece has changed")
+    };
+    assert_eq!(super::ExchangeStateBatch::decode(&bytes), Some(batch));
+    assert_eq!(super::ExchangeStateBatch::decode(&bytes.slice(..bytes.len() - 1)), None);
+}
+
+#[test]
 fn events_keep_their_order() {
     let message = Message::from_parts(b"\0\x01k", b"\0\0", b"body");
     let consumer = ConsumerId { connection: 7, local: 1 };

@@ -139,8 +139,8 @@ fn settle_keys(node: &Node, vhost: &Vhost, keys: Vec<KeysInFlight>, turn: &Turn)
     for KeysInFlight { publish, claims, originals } in keys {
         // A retry must reach every exchange that has dropped the message.
         if !rejected.contains(&publish) && originals.iter().all(Original::is_stored) {
-            for state in claims.into_iter().map(Claim::stored) {
-                node.peers().send_exchange_state(vhost.name(), || state);
+            for change in claims.into_iter().map(Claim::stored) {
+                node.peers().exchange_changed(vhost.name(), &change);
             }
         }
     }

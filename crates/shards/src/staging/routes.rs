@@ -5,11 +5,11 @@ use std::hash::{BuildHasher, BuildHasherDefault};
 use std::sync::Arc;
 
 use amqp::{Properties, RawValue};
-use inboxes::ShardSlot;
+use inboxes::{FeatureLevel, ShardSlot};
 use queue::{Overflow, QueueId, Targets};
 use replication::ShardTable;
 use rustc_hash::FxHasher;
-use topology::{ExchangeState, History, QueueRecord, Remembered, RouteSet};
+use topology::{History, QueueRecord, Remembered, RouteSet};
 
 use crate::publish_name::TOLERATES_LOST_QUEUE;
 use crate::shards::Shards;
@@ -51,12 +51,10 @@ impl Route {
         let properties = &message.bytes[properties_start..properties_start + message.properties_bytes as usize];
         let headers = Properties::from_raw_trusted(properties).headers();
         if headers.and_then(|headers| headers.get(NO_STORE)) != Some(RawValue::Bool(true)) {
+            let peers = shards.peers();
+            let origin = peers.all_support(FeatureLevel::EXCHANGE_STAMPS).then_some(peers.me().raw());
             for history in &self.histories {
-                history.add(self.version, message.clone());
-                shards.peers().send_exchange_state(vhost, || ExchangeState {
-                    messages: vec![message.message()],
-                    ..ExchangeState::of(&history.exchange)
-                });
+                peers.exchange_changed(vhost, &history.add(self.version, message.clone(), origin));
             }
         }
     }
