@@ -28,6 +28,8 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 const MIN_PIECE_BYTES: usize = 16 << 10;
 /// Bounds the delay of other messages when a fast link suddenly becomes slow.
 const MAX_PIECE_BYTES: usize = 256 << 10;
+/// Further pieces are dropped. A peer sends one at a time, and each of its previous links can have left one.
+const MAX_QUEUED_PIECES: usize = 64;
 /// Pieces shrink while their acknowledgements take this much longer than a round trip, and grow otherwise.
 const TARGET_DELAY: Duration = Duration::from_millis(50);
 /// How often a task checks the outbox or the applied metadata while it waits for them.
@@ -47,8 +49,7 @@ pub(crate) struct ExchangeStateTransfer {
 #[derive(Clone, Debug)]
 struct Session {
     link: ExchangeLink,
-    /// The peer waits for each acknowledgement, which bounds this channel.
-    pieces: mpsc::UnboundedSender<Piece>,
+    pieces: mpsc::Sender<Piece>,
     /// The number of the last piece that the peer has acknowledged.
     acknowledged: Arc<watch::Sender<u64>>,
 }
@@ -108,7 +109,7 @@ impl ExchangeStateTransfer {
             (_, None) => {}
             (ExchangeStateSync::Request, Some(session)) => session.link.schedule_resync(),
             (ExchangeStateSync::Piece { number, offset, is_last, bytes }, Some(session)) => {
-                let _ = session.pieces.send(Piece { number, offset, is_last, bytes });
+                let _ = session.pieces.try_send(Piece { number, offset, is_last, bytes });
             }
             (ExchangeStateSync::Ack { number }, Some(session)) => _ = session.acknowledged.send_replace(number),
         }
@@ -121,7 +122,7 @@ impl ExchangeStateTransfer {
         if let Some(session) = sessions.get(&member).filter(|session| session.link.is_same(&link)) {
             return Some(session.clone());
         }
-        let ((pieces, incoming), (acknowledged, acks)) = (mpsc::unbounded_channel(), watch::channel(0));
+        let ((pieces, incoming), (acknowledged, acks)) = (mpsc::channel(MAX_QUEUED_PIECES), watch::channel(0));
         let session = Session { link: link.clone(), pieces, acknowledged: Arc::new(acknowledged) };
         sessions.insert(member, session.clone());
         drop(sessions);
@@ -151,7 +152,7 @@ fn merge(shards: &Shards, vhost: &str, state: &ExchangeState) {
 }
 
 /// Reassembles and merges the batches of one link.
-async fn receive_pieces(link: &ExchangeLink, shards: &Shards, mut pieces: mpsc::UnboundedReceiver<Piece>) {
+async fn receive_pieces(link: &ExchangeLink, shards: &Shards, mut pieces: mpsc::Receiver<Piece>) {
     let mut buffer = Vec::new();
     while let Some(Piece { number, offset, is_last, bytes }) = pieces.recv().await {
         // Pieces of the previous link can precede the first batch.
