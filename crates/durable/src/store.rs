@@ -2,6 +2,7 @@
 
 use std::io::{ErrorKind, Read as _};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::Mutex;
@@ -23,6 +24,9 @@ const MAX_REASON_BYTES: u64 = 4096;
 
 /// The group of the metadata.
 pub const METADATA: GroupId = GroupId(0);
+
+/// The name of an empty snapshot. It exists from the truncation of the log until every Raft group has recovered from it.
+pub const TRUNCATED: &str = "truncated";
 
 /// The group of a durable shard.
 pub fn shard_group(shard: ShardId) -> GroupId {
@@ -71,6 +75,8 @@ pub struct Store {
     threads: Mutex<Option<LogThreads>>,
     accept_damage: bool,
     has_lost_log_entries: bool,
+    /// See [`Self::record_truncation`].
+    is_truncated: AtomicBool,
     listener: Arc<Listener>,
     identity: Identity,
     _lock: Box<dyn Lock>,
@@ -159,6 +165,7 @@ impl Store {
             threads,
             accept_damage,
             has_lost_log_entries: accept_damage && (recovered.frames == 0 || !recovered.damage.is_empty()),
+            is_truncated: AtomicBool::new(false),
             listener,
             identity,
             _lock: lock,
@@ -221,6 +228,21 @@ impl Store {
                 result => return result,
             }
         }
+    }
+
+    /// Records that opening has truncated the log of a cluster member. The torn tail stays in the file until the record is on disk, so
+    /// that no later start misses both.
+    pub fn record_truncation(&self, torn: &storage::TornTail) {
+        self.is_truncated.store(true, Ordering::Relaxed);
+        let recorded = self.write_to_shorten(|| self.snapshots.store(TRUNCATED, &[]));
+        if let Err(error) = recorded.and_then(|_| self.log.erase_torn_tail(torn)) {
+            tracing::warn!(%error, "cannot record the truncation of the write-ahead log; the next start can report it again");
+        }
+    }
+
+    /// Whether this start has truncated the log, or an earlier one whose [record](TRUNCATED) still exists.
+    pub fn has_truncated_log(&self) -> bool {
+        self.is_truncated.load(Ordering::Relaxed) || !matches!(self.snapshots.load(TRUNCATED), Ok(None))
     }
 
     /// Records that the cluster has dismissed this node. See [`dismissal`].

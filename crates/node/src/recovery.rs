@@ -76,10 +76,7 @@ pub fn inspect(settings: &Settings) -> Result<LocalCopy, StartError> {
     // Opening would otherwise replace a missing log, or extend a truncated one, and hide that loss from the next start.
     crate::startup_repair::is_log_replicated(settings)?;
     let options = storage::LogOptions { is_replicated: true, ..log_options(settings) };
-    let (store, _, recovered) = Store::open(Arc::new(DiskFs), &settings.data_dir, options)?;
-    if recovered.torn.is_some() {
-        replication::record_truncation(&store);
-    }
+    let (store, ..) = Store::open(Arc::new(DiskFs), &settings.data_dir, options)?;
     let log = store.log();
     let mut groups = Vec::new();
     let stored = StoredQueues::read(&store)?;

@@ -69,8 +69,8 @@ impl Node {
             opened => opened?,
         };
         let wanted = settings.cluster.clone().unwrap_or_else(|| ClusterSettings::alone(&settings.node_name));
-        if recovered.torn.is_some() && wanted.has_links() {
-            replication::record_truncation(&store);
+        if let Some(torn) = recovered.torn.filter(|_| wanted.has_links()) {
+            store.record_truncation(&torn);
         }
         crate::lone_data::prepare(&settings, &wanted, &store)?;
         Self::start_in_cluster(settings, &wanted, store, writer, admin_requests).map_err(StartError::of_replica)
@@ -129,7 +129,7 @@ impl Node {
             Arc::new(Peers::new(wanted.clone(), store.node_id(), run, store.snapshots().clone(), admin_requests));
         let groups = Groups::new(Arc::clone(&peers), table, &store);
         groups.limit_log_catch_up(settings.integrity.catch_up_bytes_per_second);
-        let (membership, direct_replies) = (Arc::new(Membership::load(groups, store.snapshots())?), Arc::default());
+        let (membership, direct_replies) = (Arc::new(Membership::load(groups, &store)?), Arc::default());
         let driver = Arc::new(Driver::new(Arc::clone(&membership), Arc::clone(&direct_replies)));
         let (store, directory) = (Arc::new(store), Arc::new(settings.empty_directory()));
         let Settings { log_file_bytes, deliver_before_sync, consumer_disconnected_timeout_ms, integrity, .. } =

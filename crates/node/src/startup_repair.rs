@@ -8,10 +8,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cluster::StoredEnd;
 use durable::rejoin::{PendingRepair, Rejoin};
-use replication::{DataLoss, QuorumCheck, QuorumError, StartError};
+use replication::{DataLoss, LogEnds, QuorumCheck, QuorumError, StartError};
 use storage::fs::Lock;
-use storage::{DiskFs, FileSystem, Identity, Log, Snapshots, StorageError};
+use storage::{DiskFs, FileSystem, GroupId, Identity, Index, Log, Snapshots, StorageError};
 use tokio::time::{Instant, sleep};
 
 use crate::Settings;
@@ -54,9 +55,17 @@ pub async fn repair(
         return Ok(true);
     }
     tracing::error!(error = %loss, "this node has lost Raft state; waiting for a majority of the other nodes to repair it");
-    let cluster = check.wait(settings.durable_shards, timeout).await?;
+    let log = open_corrupt_log(settings, identity).map(|(log, _)| log);
+    let log = log
+        .inspect_err(|error| tracing::warn!(%error, "cannot compare the corrupt log with those of the other nodes"))
+        .ok();
+    let ends = log.as_ref().map(log_ends).unwrap_or_default();
+    let cluster = check.wait(settings.durable_shards, &ends, timeout).await?;
     let switch = || {
         let rejoin = Rejoin::begin(dir)?;
+        if let Some(log) = log {
+            save_superseded_messages(dir, &log, &ends, cluster.superseded_groups())?;
+        }
         cluster.store_joined(&rejoin.snapshots()?)?;
         for shard in topology::ShardId::all(settings.durable_shards) {
             shards::replica_snapshot::checkpoint_streams(&DiskFs, dir, &rejoin.staging_dir(), shard)?;
@@ -72,6 +81,25 @@ pub async fn repair(
         tracing::warn!(%error, "cannot free disk space for the catch-up; delete the quarantine directory if the disk fills up");
     }
     Ok(true)
+}
+
+fn log_ends(log: &Log) -> LogEnds {
+    let groups = log.groups().into_iter().filter(|group| group.0 < replication::INCOMING_GROUP_OFFSET);
+    groups.filter_map(|group| Some((group, StoredEnd::read(log, group)?))).collect()
+}
+
+/// Saves the messages that follow the last known commit in these groups, as a node with an intact log would.
+fn save_superseded_messages(dir: &Path, log: &Log, ends: &LogEnds, groups: &[GroupId]) -> Result<(), StorageError> {
+    for (&group, end) in ends.iter().filter(|(group, _)| **group != durable::METADATA && groups.contains(group)) {
+        let (first, last) = (Index(end.committed.index).next(), Index(end.last.index));
+        match shards::discarded::write_messages(&DiskFs, dir, log, group, first, last) {
+            Err(error) if error.damage().is_some() => {
+                tracing::warn!(%error, "cannot read messages that the cluster lacks")
+            }
+            written => written?,
+        }
+    }
+    Ok(())
 }
 
 /// Deletes the quarantined log early if the disk cannot hold a second copy of it. The catch-up could otherwise never finish, and
@@ -127,10 +155,14 @@ pub(crate) fn check_may_accept_damage(settings: &Settings) -> Result<(), StartEr
     if is_recovering || settings.cluster.is_none() && !has_met_peers {
         return Ok(());
     }
-    let (fs, options): (Arc<dyn FileSystem>, _) = (Arc::new(DiskFs), crate::start::log_options(settings));
-    let (hard_state, is_corrupt) = Log::peek_hard_state(&fs, &dir.join("log"), identity, options, durable::METADATA)?;
+    let (log, is_corrupt) = open_corrupt_log(settings, identity)?;
+    let hard_state = log.status(durable::METADATA).map(|status| status.hard_state).unwrap_or_default();
     let members = cluster::Configuration::of_hard_state(&hard_state).unwrap_or_default().members().len();
     if members > 1 || members == 0 && is_corrupt && has_met_peers { Err(accept_damage_refusal()) } else { Ok(()) }
+}
+
+fn open_corrupt_log(settings: &Settings, identity: Identity) -> Result<(Log, bool), StorageError> {
+    Log::open_read_only(Arc::new(DiskFs), &settings.data_dir.join("log"), identity, crate::start::log_options(settings))
 }
 
 pub(crate) fn accept_damage_refusal() -> StartError {

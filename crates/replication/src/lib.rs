@@ -40,7 +40,7 @@ pub use membership::invitation::{Caller, asked_to_join};
 pub use membership::joining::{JoinError, RunningNode, check_join, join_cluster, member_among_peers, running_nodes};
 pub use membership::quorum_check::{HealthyCluster, QuorumCheck, QuorumError, has_majority_without};
 pub use membership::stored_formation::{self, StoredFormation, store_joined};
-pub use membership::{ClusterNode, Dismissal, MAX_ADDRESS_BYTES, Membership, ShardMap, record_truncation};
+pub use membership::{ClusterNode, Dismissal, LogEnds, MAX_ADDRESS_BYTES, Membership, ShardMap};
 pub use metadata_handle::MetadataHandle;
 pub use peers::{ExchangeLink, IncomingRequest, MAX_QUEUED_REQUESTS, PeerState, Peers};
 pub use settings::{ClusterSettings, is_name_of};

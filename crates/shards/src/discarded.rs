@@ -13,7 +13,7 @@ use durable::{Store, for_each_entry, message_to_exact_json, message_to_json};
 use queue::{Message, QueueId};
 use runtime::background;
 use serde_json::{Map, Value};
-use storage::{GroupId, Index, StorageError};
+use storage::{FileSystem, GroupId, Index, Log, StorageError};
 use stream::{Entry, Record};
 use tokio::runtime::Handle;
 
@@ -91,22 +91,35 @@ pub fn save(
 
 /// Saves the messages of these entries of a shard.
 pub(crate) fn save_messages(context: &ShardContext, group: GroupId, first: Index, last: Index) {
-    save(context, group, move |store| {
-        let term = store.log().term(group, first).map_or(0, |term| term.0);
-        for ((queue, is_compressed), lines) in read(store, group, first, last)? {
-            let suffix = if is_compressed { "-compressed" } else { "" };
-            let name = format!("queue-{}-{term}-{}{suffix}.json", queue.0, first.0);
-            let text = lines.iter().map(|line| format!("{}\n", Value::Object(to_json(line))).into_bytes());
-            let path = write_file(store, &name, text)?;
-            tracing::warn!(file = %path.display(), messages = lines.len(), "saved messages that the cluster lacks");
-        }
-        Ok(())
-    });
+    save(context, group, move |store| write_messages(&**store.fs(), store.dir(), store.log(), group, first, last));
 }
 
-fn read(store: &Store, group: GroupId, first: Index, last: Index) -> Result<Files, StorageError> {
+/// Writes the messages of these entries of a shard to one file for each queue.
+///
+/// # Errors
+/// The log cannot be read, or a file cannot be written.
+pub fn write_messages(
+    fs: &dyn FileSystem,
+    data_dir: &Path,
+    log: &Log,
+    group: GroupId,
+    first: Index,
+    last: Index,
+) -> Result<(), StorageError> {
+    let term = log.term(group, first).map_or(0, |term| term.0);
+    for ((queue, is_compressed), lines) in read(log, group, first, last)? {
+        let suffix = if is_compressed { "-compressed" } else { "" };
+        let name = format!("queue-{}-{term}-{}{suffix}.json", queue.0, first.0);
+        let text = lines.iter().map(|line| format!("{}\n", Value::Object(to_json(line))).into_bytes());
+        let path = write_atomically(fs, data_dir, &name, text)?;
+        tracing::warn!(file = %path.display(), messages = lines.len(), "saved messages that the cluster lacks");
+    }
+    Ok(())
+}
+
+fn read(log: &Log, group: GroupId, first: Index, last: Index) -> Result<Files, StorageError> {
     let mut files = Files::new();
-    for_each_entry(store.log(), group, Index(first.0 - 1), last, |stored| {
+    for_each_entry(log, group, Index(first.0 - 1), last, |stored| {
         let decoded = entry::decode(&stored.payload).filter(|_| stored.index <= last);
         for op in decoded.map(|decoded| decoded.ops).unwrap_or_default() {
             let LogOp::Enqueue { targets, message, .. } = op else { continue };
@@ -159,23 +172,32 @@ pub fn write_file(
     name: &str,
     parts: impl IntoIterator<Item = Vec<u8>>,
 ) -> Result<PathBuf, StorageError> {
-    let path = store.dir().join(DIRECTORY).join(name);
-    write_atomically(store, &path, parts).map_err(StorageError::io("write", &path))?;
-    Ok(path)
+    write_atomically(&**store.fs(), store.dir(), name, parts)
 }
 
-fn write_atomically(store: &Store, path: &Path, parts: impl IntoIterator<Item = Vec<u8>>) -> io::Result<()> {
-    let (fs, directory, temporary) = (store.fs(), store.dir().join(DIRECTORY), path.with_extension("new"));
-    fs.create_dir(&directory)?;
-    fs.sync_dir(store.dir())?;
-    // It exists only after a failed attempt.
-    let _ = fs.remove(&temporary);
-    let (file, mut offset) = (fs.create(&temporary)?, 0);
-    for part in parts {
-        file.write_at(&[IoSlice::new(&part)], offset)?;
-        offset += part.len() as u64;
-    }
-    file.sync()?;
-    fs.rename(&temporary, path)?;
-    fs.sync_dir(&directory)
+fn write_atomically(
+    fs: &dyn FileSystem,
+    data_dir: &Path,
+    name: &str,
+    parts: impl IntoIterator<Item = Vec<u8>>,
+) -> Result<PathBuf, StorageError> {
+    let directory = data_dir.join(DIRECTORY);
+    let path = directory.join(name);
+    let write = || {
+        let temporary = path.with_extension("new");
+        fs.create_dir(&directory)?;
+        fs.sync_dir(data_dir)?;
+        // It exists only after a failed attempt.
+        let _ = fs.remove(&temporary);
+        let (file, mut offset) = (fs.create(&temporary)?, 0);
+        for part in parts {
+            file.write_at(&[IoSlice::new(&part)], offset)?;
+            offset += part.len() as u64;
+        }
+        file.sync()?;
+        fs.rename(&temporary, &path)?;
+        fs.sync_dir(&directory)
+    };
+    write().map_err(StorageError::io("write", &path))?;
+    Ok(path)
 }

@@ -11,11 +11,14 @@ use warrenmq_tests::methods::queue_declare;
 use warrenmq_tests::node::binary;
 use warrenmq_tests::{Node, Starting, Wire, With, eventually};
 
-use crate::catch_up_and_repair::{CONFIG, await_compaction, files};
+use crate::catch_up_and_repair::{CONFIG, await_compaction, files, flip, newest_log_file};
+use crate::one_history::copy;
 use crate::scaling::join;
 
 /// No test lasts this long.
 const NO_TIMEOUT: &str = "cluster.full_restart_timeout = 600000\nlog.file = node.log\n";
+
+const REFUSED_REPAIR: &str = "this node has committed data that the other nodes lack";
 
 fn publish(node: &Node, body: &str) {
     let mut client = Wire::open(node);
@@ -116,7 +119,10 @@ fn continue_without_the_newest_log(compacts: bool) -> Cluster {
 
 /// Starts node 0. It must save the message that the others lack, or stop if it had recorded the commit before it was killed.
 fn assert_keeps_second_message(cluster: &Cluster) {
-    let mut node = Node::try_start(cluster.setup(0).clone()).ok();
+    let mut node = match Node::try_start(cluster.setup(0).clone()) {
+        Err(refusal) if refusal.reason().contains(REFUSED_REPAIR) => return,
+        started => started.ok(),
+    };
     let log = || fs::read_to_string(data_dir(cluster, 0).join("node.log")).unwrap_or_default();
     let has_saved = || log().contains("saved messages that the cluster lacks");
     eventually("the node stops or saves the message", || has_saved() || log().contains("diverges"));
@@ -139,6 +145,58 @@ fn a_late_node_keeps_a_message_that_a_restored_majority_lacks() {
 #[test]
 fn a_late_node_keeps_such_a_message_after_the_others_have_compacted_their_logs() {
     assert_keeps_second_message(&continue_without_the_newest_log(true));
+}
+
+#[test]
+fn a_late_node_with_a_corrupt_log_keeps_such_a_message() {
+    let cluster = continue_without_the_newest_log(true);
+    flip(&newest_log_file(&data_dir(&cluster, 0)), 20);
+    assert_keeps_second_message(&cluster);
+}
+
+#[test]
+fn a_corrupt_node_is_not_repaired_from_nodes_that_lack_its_committed_entries() {
+    let mut cluster = Cluster::start_with(CONFIG);
+    publish(cluster.node(0), "first");
+    cluster.is_whole();
+    let copies = tempfile::tempdir().expect("a temporary directory");
+    let copy_of = |number: usize| copies.path().join(number.to_string());
+    for number in [1, 2] {
+        cluster.node(number).freeze_while(|| copy(&data_dir(&cluster, number), &copy_of(number)));
+    }
+    // A compacted entry is known to be committed.
+    (0..40).for_each(|_| publish(cluster.node(0), &"x".repeat(100_000)));
+    await_compaction(cluster.node(0));
+    cluster.kill(0);
+    for number in [1, 2] {
+        cluster.lose_disk(number);
+        copy(&copy_of(number), &data_dir(&cluster, number));
+    }
+    cluster.begin_to_start(1);
+    [2, 1].into_iter().for_each(|number| cluster.start_one(number));
+    flip(&newest_log_file(&data_dir(&cluster, 0)), 20);
+    let refusal = Node::try_start(cluster.setup(0).clone()).err().expect("it has the only copy");
+    assert!(refusal.reason().contains(REFUSED_REPAIR), "{}", refusal.reason());
+    assert!(!refusal.reason().contains("empty data directory"), "{}", refusal.reason());
+    assert!(!data_dir(&cluster, 0).join("quarantine-1").exists());
+}
+
+#[test]
+fn a_start_that_fails_does_not_hide_a_truncation() {
+    let mut cluster = Cluster::start_with(NO_TIMEOUT);
+    cluster.is_whole();
+    (0..3).for_each(|number| cluster.kill(number));
+    tear_last_write(&cluster, 0);
+    // The node opens this directory after its log.
+    let (segments, moved) = (data_dir(&cluster, 0).join("segments"), data_dir(&cluster, 0).join("moved"));
+    fs::rename(&segments, &moved).and_then(|()| fs::write(&segments, "")).expect("it is writable");
+    assert!(Node::try_start(cluster.setup(0).clone()).is_err());
+    await_log(&cluster, 0, "truncated an incomplete write");
+    fs::remove_file(&segments).and_then(|()| fs::rename(&moved, &segments)).expect("it is writable");
+    fs::remove_file(data_dir(&cluster, 0).join("node.log")).expect("the node has logged");
+    [0, 1].into_iter().for_each(|number| cluster.begin_to_start(number));
+    await_log(&cluster, 0, "timeout_s=1800");
+    cluster.start_missing();
 }
 
 #[test]

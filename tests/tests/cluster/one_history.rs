@@ -551,7 +551,7 @@ fn data_dir(cluster: &Cluster, number: usize) -> PathBuf {
     cluster.setup(number).data_dir.clone().expect("each node has its own")
 }
 
-fn copy(from: &Path, to: &Path) {
+pub(crate) fn copy(from: &Path, to: &Path) {
     assert!(Command::new("cp").arg("-a").args([from, to]).status().expect("cp runs").success());
 }
 
@@ -664,4 +664,46 @@ fn a_node_with_the_archive_of_another_member_stops_and_names_it() {
     assert!(refusal.reason().contains("has a copy of the data directory of node a"), "{}", refusal.reason());
     [2, 0].into_iter().for_each(|number| cluster.start_one(number));
     Wire::open(cluster.node(0)).has_ready("q", 3);
+}
+
+fn await_split(node: &Node, other: &str) {
+    eventually("the split is reported", || {
+        String::from_utf8_lossy(&node.ctl(&["problems"]).stdout)
+            .contains(&format!("{other} belong to different clusters"))
+    });
+}
+
+#[test]
+fn an_empty_majority_without_a_node_list_reports_the_node_with_the_data() {
+    let (_directory, mut nodes) = joined_nodes(true);
+    fill(&nodes[0], 3);
+    nodes.iter_mut().for_each(Node::kill);
+    for node in &mut nodes[..2] {
+        fs::remove_dir_all(node.data_dir()).expect("the directory exists");
+        node.restart();
+    }
+    let address = nodes[0].setup().arguments[3].to_string_lossy().into_owned();
+    nodes[1].ctl_ok(&["join_cluster", &address]);
+    await_complete(&nodes[0], 2);
+    let survivor = Starting::begin(nodes[2].setup().clone());
+    nodes[..2].iter().for_each(|node| await_split(node, "node2@localhost"));
+    survivor.ctl(&["shutdown"]);
+    assert!(survivor.end().is_err(), "it has no majority");
+}
+
+#[test]
+fn an_empty_majority_reports_a_corrupt_node_with_the_data() {
+    let mut cluster = Cluster::start();
+    fill(cluster.node(0), 3);
+    cluster.is_whole();
+    cluster.kill(2);
+    [0, 1].into_iter().for_each(|number| cluster.lose_disk(number));
+    cluster.begin_to_start(0);
+    [1, 0].into_iter().for_each(|number| cluster.start_one(number));
+    catch_up_and_repair::flip(&catch_up_and_repair::newest_log_file(&data_dir(&cluster, 2)), 20);
+    cluster.configure(2, "cluster_formation.discovery_retry_limit = 10");
+    let survivor = Starting::begin(cluster.setup(2).clone());
+    await_split(cluster.node(0), "c");
+    let refusal = survivor.end().err().expect("no node can repair it");
+    assert!(refusal.reason().contains("Keep this data directory"), "{}", refusal.reason());
 }

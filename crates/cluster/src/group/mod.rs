@@ -18,6 +18,7 @@ mod hard_state;
 mod lease;
 mod membership;
 mod open;
+mod position;
 #[cfg(test)]
 mod replay_tests;
 mod replica_log;
@@ -54,6 +55,7 @@ pub(crate) use guard::MAX_NUMBER;
 pub use hard_state::fuzz_records;
 pub use lease::LeaseTerm;
 pub use open::{FIRST_INDEX, GroupStart, stored_members};
+pub use position::{Position, StoredEnd};
 pub use replica_log::Fetch;
 pub(crate) use snapshots::{configured_at, make as make_snapshot};
 pub use superseded::TermStart;

@@ -361,6 +361,11 @@ impl Node {
         starts
     }
 
+    /// Whether this member has a replica of the group whose log certainly lacks the entry.
+    pub fn lacks(&self, group: GroupId, position: crate::Position) -> bool {
+        self.groups.get(&group).is_some_and(|group| !group.lock().may_have(position))
+    }
+
     /// Takes an element of [`Node::record_term_starts`] from an earlier run.
     pub fn add_term_start(&mut self, group: GroupId, start: crate::TermStart) {
         self.with_group(group, |group, _| group.add_term_start(start));

@@ -1,6 +1,6 @@
 //! Keeps one connection to each other node, whichever of the two opens it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,9 +53,12 @@ impl Driver {
         }
     }
 
-    /// The configured or former peers at whose addresses a node of another cluster is running.
-    pub fn foreign_nodes(&self) -> Vec<Box<str>> {
-        self.foreign_nodes.lock().iter().cloned().collect()
+    /// The configured or former peers at whose addresses a node of another cluster is running, and the nodes of other clusters that
+    /// contact this one as their member.
+    pub fn foreign_nodes(&self) -> BTreeSet<Box<str>> {
+        let mut nodes = self.foreign_nodes.lock().clone();
+        nodes.extend(self.foreign_callers.lock().names(self.peers.now()));
+        nodes
     }
 
     /// Whether this node waits for admission to a cluster that no longer exists. That happens if the node that it has joined gives way to a
@@ -68,7 +71,7 @@ impl Driver {
         if !is_joining {
             return false;
         }
-        let (peers, foreign) = (self.peers.list(), self.foreign_nodes());
+        let (peers, foreign) = (self.peers.list(), self.foreign_nodes.lock().clone());
         let is_running = |name: &str| {
             foreign.iter().any(|it| **it == *name) || peers.iter().any(|peer| peer.is_up && *peer.name == *name)
         };
@@ -152,7 +155,9 @@ impl Driver {
         let is_looking = role == Role::Listener && self.membership.is_looking_for_former_cluster();
         // A recovered node does the same, so that it can tell former members why they are refused.
         let (own, former_ids) = (self.membership.formation().cluster_id(), self.membership.formation().former_ids());
-        let accepts_any = is_looking || role == Role::Listener && !former_ids.is_empty();
+        // So does a node that another cluster keeps calling, so that it can report the split.
+        let expects_caller = !former_ids.is_empty() || self.foreign_callers.lock().expects_caller(self.peers.now());
+        let accepts_any = is_looking || role == Role::Listener && expects_caller;
         let local = self.identity(if accepts_any { [0; 16] } else { own });
         match timeout(self.peers.timeouts().scale(HANDSHAKE_TIMEOUT), credentials.open(socket, role, local.clone()))
             .await
@@ -170,6 +175,7 @@ impl Driver {
                     node = established.name,
                     "refused a node that belongs to the cluster from before the recovery"
                 );
+                self.foreign_callers.lock().record(&established.name, self.peers.now());
                 self.refuse(reader, writer, established.node, NodeMessage::Forgotten).await;
             }
             Ok(Ok((mut reader, writer, established)))
@@ -178,6 +184,10 @@ impl Driver {
                 let node = established.node;
                 self.forget_if_unverified(MemberId::of(node));
                 let former = FormerCluster::of_caller(&mut reader, established, &local).await;
+                // An outdated node can have missed this node's removal, but it cannot be told from the only one with the data.
+                if let Some(former) = former.as_ref().filter(|former| former.is_member && !is_looking) {
+                    self.foreign_callers.lock().record(&former.node, self.peers.now());
+                }
                 if !former.is_some_and(|former| is_looking && self.membership.offer_former_cluster(former)) {
                     tracing::warn!(%peer, error = %HandshakeError::OtherCluster, "inter-node handshake failed");
                     // The handshake has not told the peer that the clusters differ.
@@ -194,6 +204,9 @@ impl Driver {
             Ok(Err(LinkError::Probe)) => {}
             Ok(Err(error)) => {
                 tracing::warn!(%peer, %error, "inter-node handshake failed");
+                if role == Role::Listener && matches!(error, LinkError::Refused(HandshakeError::OtherCluster)) {
+                    self.foreign_callers.lock().handshake_refused(self.peers.now());
+                }
                 // An immediate retry would be refused again.
                 tokio::time::sleep(HANDSHAKE_TIMEOUT / 5).await;
                 return matches!(error, LinkError::Refused(HandshakeError::OtherCluster | HandshakeError::Refused));

@@ -1,6 +1,7 @@
 //! Passes timer ticks, link changes and received messages to the parts that handle them.
 
 mod connections;
+mod foreign_callers;
 mod receiver;
 
 use std::collections::BTreeSet;
@@ -20,7 +21,7 @@ use topology::{QueueLocation, ShardId};
 use crate::groups::{Groups, removal_response};
 use crate::log_host::SentTo;
 use crate::membership::Membership;
-use crate::membership::quorum_check::quorum_response;
+use crate::membership::quorum_check::{cluster_of_request, quorum_response};
 use crate::peers::{IncomingRequest, Peers};
 use crate::time::ClusterTime;
 use crate::transport::Link;
@@ -41,6 +42,7 @@ pub struct Driver {
     link_changes: Mutex<()>,
     /// The neighbours whose last handshake failed because of a different cluster ID or secret.
     foreign_nodes: Mutex<BTreeSet<Box<str>>>,
+    foreign_callers: Mutex<ForeignCallers>,
     /// The nodes that this node has first met in this run, and that have not announced its cluster.
     unverified_nodes: Mutex<BTreeSet<MemberId>>,
     /// The resource alarms in this node's status. The caller of [`Self::set_alarms`] defines the bits.
@@ -67,6 +69,7 @@ impl Driver {
             direct_replies,
             link_changes: Mutex::default(),
             foreign_nodes: Mutex::default(),
+            foreign_callers: Mutex::default(),
             unverified_nodes: Mutex::default(),
             alarms: AtomicU8::new(0),
             free_bytes: AtomicU64::new(u64::MAX),
@@ -256,6 +259,14 @@ impl Driver {
                 }
             }
             NodeMessage::Request { number, request: PeerRequest::Quorum(body) } => {
+                let formation = membership.formation();
+                let is_foreign = |it: Id| it != formation.cluster_id() && !formation.former_ids().contains(&it);
+                if !formation.is_forming()
+                    && cluster_of_request(&body).is_some_and(is_foreign)
+                    && let Some(name) = peers.name_of(from)
+                {
+                    self.foreign_callers.lock().record(&name, peers.now());
+                }
                 let piece = quorum_response(groups, &membership.shard_map(), &body);
                 peers.send(from, &NodeMessage::Response { number, is_last: true, piece });
             }

@@ -2,6 +2,7 @@
 
 pub(crate) mod invitation;
 pub(crate) mod joining;
+mod log_comparison;
 mod move_guard;
 mod outlived_recovery;
 mod placement;
@@ -10,6 +11,7 @@ mod restart_guard;
 mod run_histories;
 mod shard_map;
 pub mod stored_formation;
+mod superseded_addresses;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,17 +24,18 @@ use cluster::placement::Rules;
 use cluster::{ClusterError, GroupStart, MemberId};
 use metadata::NodeRecord;
 use parking_lot::{Mutex, RwLock};
-use storage::{GroupId, Snapshots, StorageError};
+use storage::{GroupId, StorageError};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+pub use self::log_comparison::LogEnds;
 use self::move_guard::MoveGuard;
 use self::outlived_recovery::OutlivedRecovery;
 pub use self::placement::ClusterNode;
 use self::restart_guard::RestartGuard;
-pub use self::restart_guard::record_truncation;
 pub use self::shard_map::ShardMap;
 use self::stored_formation::StoredFormation;
+use self::superseded_addresses::superseded_addresses;
 use crate::former_cluster::FormerCluster;
 use crate::groups::Groups;
 use crate::peers::Peers;
@@ -71,6 +74,8 @@ pub struct Membership {
     /// The addresses of those that a recovery has removed in this run, by name, until they are members again. A replacement without a node
     /// list learns of the cluster only when it is contacted.
     awaited_replacements: RwLock<BTreeMap<Box<str>, Box<str>>>,
+    /// The stored addresses to which this run does not connect. The set only grows, because the members are renamed one at a time.
+    superseded_addresses: RwLock<BTreeSet<Box<str>>>,
     /// `None` until this node's metadata is current.
     rules: RwLock<Option<Rules>>,
     /// The members that have been down for so long that other nodes get their votes.
@@ -104,11 +109,15 @@ impl Membership {
     ///
     /// # Errors
     /// The record is corrupt, or is from a later release.
-    pub fn load(groups: Arc<Groups>, snapshots: &Snapshots) -> Result<Self, StorageError> {
-        let peers = Arc::clone(groups.peers());
+    pub fn load(groups: Arc<Groups>, store: &durable::Store) -> Result<Self, StorageError> {
+        let (peers, snapshots) = (Arc::clone(groups.peers()), store.snapshots());
+        let formation = StoredFormation::load(peers.settings(), peers.node_id(), snapshots.clone())?;
+        // A joining node has not moved. It knows its cluster only by its contacts.
+        let contacts = if groups.has_entries(durable::METADATA) { formation.contacts() } else { Vec::new() };
         Ok(Self {
-            formation: StoredFormation::load(peers.settings(), peers.node_id(), snapshots.clone())?,
-            restart_guard: RestartGuard::new(Arc::clone(&groups), snapshots.clone()),
+            formation,
+            superseded_addresses: RwLock::new(superseded_addresses(peers.settings(), &contacts)),
+            restart_guard: RestartGuard::new(Arc::clone(&groups), store),
             peers,
             groups,
             move_guard: MoveGuard::default(),
@@ -174,6 +183,12 @@ impl Membership {
 
     /// Takes the members from the applied metadata.
     pub fn set_nodes(&self, nodes: &BTreeMap<u64, NodeRecord>) {
+        let me = self.peers.me().raw();
+        if nodes.get(&me) != Some(&self.peers.own_record()) {
+            let others = nodes.iter().filter(|(member, _)| **member != me);
+            let others = others.map(|(_, node)| (node.name.clone(), node.address.clone())).collect();
+            self.superseded_addresses.write().extend(superseded_addresses(self.peers.settings(), &others));
+        }
         self.peers.set_members(nodes);
         self.awaited_replacements
             .write()
@@ -210,7 +225,8 @@ impl Membership {
         if self.peers.now() < REPLACEMENT_TIMEOUT {
             neighbours.extend(self.awaited_replacements.read().clone());
         }
-        neighbours.retain(|_, address| !address.is_empty());
+        let superseded = self.superseded_addresses.read();
+        neighbours.retain(|_, address| !address.is_empty() && !superseded.contains(address));
         // A configured address overrides the one that a node announces.
         let configured = self.peers.settings().peers.iter();
         neighbours.extend(configured.map(|(name, address)| (name.as_str().into(), address.as_str().into())));

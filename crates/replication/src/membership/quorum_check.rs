@@ -5,8 +5,8 @@
 //!
 //! | Message | Contents, little-endian |
 //! |---|---|
-//! | Request | The byte 3, the member ID (u64) |
-//! | Response | The byte 3, 1 if the member belongs to the cluster (u8), the groups (u32 each) that do not need it, and 2^31 plus the number of shards (u32) |
+//! | Request | The byte 3 and the member ID (u64). A repair adds its cluster ID (16 bytes), and for each group its number, and the index and highest possible term of its last committed and its last entry (u64 each). |
+//! | Response | The byte 3, 1 if the member belongs to the cluster (u8), the groups (u32 each) that do not need it, the [marked](super::log_comparison) groups that lack its entries, and 2^31 plus the number of shards (u32) |
 //!
 //! A group does not need the member if the responder leads it and a majority without the member has all its committed entries, or if the
 //! member has no replica of it.
@@ -26,8 +26,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::ShardMap;
 use super::invitation::{Caller, asked_to_join};
+use super::log_comparison::{self, DIVERGED_FLAG, LogEnds, SUPERSEDED_FLAG};
 use super::run_histories::RunHistories;
 use super::stored_formation::{Contacts, StoredFormation, store_joined};
+use super::superseded_addresses::superseded_addresses;
 use crate::groups::Groups;
 use crate::settings::ClusterSettings;
 use crate::start_error::StartError;
@@ -53,9 +55,27 @@ pub enum QuorumError {
     /// This node may have committed entries that the cluster lacks.
     #[error("another node runs on an older copy of its data directory")]
     RestoredPeer,
+    /// This node has committed entries that the cluster lacks.
+    #[error(
+        "this node has committed data that the other nodes lack, probably because they were restored from older copies"
+    )]
+    Diverged,
+    /// The nodes that respond have another cluster ID.
+    #[error(
+        "no running node confirms that this node is a member of its cluster; the other nodes belong to another cluster"
+    )]
+    OtherCluster,
     /// The secret, the certificates or the data directory cannot be used.
     #[error(transparent)]
     Start(#[from] StartError),
+}
+
+impl QuorumError {
+    /// Whether the other nodes run, and this node can have the only copy of confirmed messages.
+    #[must_use]
+    pub fn may_have_only_copy(&self) -> bool {
+        matches!(self, Self::RestoredPeer | Self::Diverged | Self::OtherCluster)
+    }
 }
 
 /// A cluster in which every Raft group has a leader and a majority without the member that asked.
@@ -63,9 +83,16 @@ pub enum QuorumError {
 pub struct HealthyCluster {
     id: Id,
     contacts: Contacts,
+    superseded: Vec<GroupId>,
 }
 
 impl HealthyCluster {
+    /// The groups in which the member's last entries may have been committed, although the leader lacks them.
+    #[must_use]
+    pub fn superseded_groups(&self) -> &[GroupId] {
+        &self.superseded
+    }
+
     /// Makes the node that owns `snapshots` join this cluster when it starts.
     ///
     /// # Errors
@@ -79,6 +106,8 @@ impl HealthyCluster {
 pub struct QuorumCheck {
     own: ClusterSettings,
     member: MemberId,
+    /// Zeros if the record is unreadable.
+    cluster: Id,
     histories: RunHistories,
     /// Addresses by node name.
     addresses: BTreeMap<Box<str>, Box<str>>,
@@ -104,11 +133,14 @@ impl QuorumCheck {
         if !own.has_links() || formation.as_ref().is_some_and(StoredFormation::is_recovering) {
             return None;
         }
-        let mut addresses: BTreeMap<_, _> = formation.iter().flat_map(StoredFormation::contacts).collect();
+        let cluster = formation.as_ref().map(StoredFormation::cluster_id).unwrap_or_default();
+        let contacts = formation.as_ref().map(StoredFormation::contacts).unwrap_or_default();
+        let superseded = superseded_addresses(own, &contacts);
+        let mut addresses: BTreeMap<_, _> = contacts.into_iter().filter(|(_, at)| !superseded.contains(at)).collect();
         addresses.extend(own.peers.iter().map(|(name, address)| (name.as_str().into(), address.as_str().into())));
         addresses.remove(own.name.as_str());
         let has_peers = !addresses.is_empty() || histories.knows_peers();
-        has_peers.then(|| Self { own: own.clone(), member, histories, addresses })
+        has_peers.then(|| Self { own: own.clone(), member, cluster, histories, addresses })
     }
 
     /// Whether the node has been connected to a peer. It has had a log since then.
@@ -121,9 +153,15 @@ impl QuorumCheck {
     ///
     /// # Errors
     /// The result of the last round.
-    pub async fn wait(mut self, durable_shards: u32, limit: Option<Duration>) -> Result<HealthyCluster, QuorumError> {
+    pub async fn wait(
+        mut self,
+        durable_shards: u32,
+        ends: &LogEnds,
+        limit: Option<Duration>,
+    ) -> Result<HealthyCluster, QuorumError> {
         let (credentials, local) = (Credentials::load(&self.own)?, temporary_identity(&self.own)?);
-        let started = Instant::now();
+        let body = self.member.raw().to_le_bytes().into_iter().chain(self.cluster).chain(log_comparison::encode(ends));
+        let (body, started) = (Bytes::from_iter(body), Instant::now());
         // The stored addresses can be incomplete. Members connect to this node, and tell it the others.
         let own = self.own.clone();
         let mut listener = Box::pin(async {
@@ -139,13 +177,13 @@ impl QuorumCheck {
         loop {
             let mut requests = JoinSet::new();
             for address in self.addresses.values() {
-                let request = request(credentials.clone(), local.clone(), address.to_string(), self.member);
+                let request = request(credentials.clone(), local.clone(), address.to_string(), body.clone());
                 requests.spawn(timeout(HANDSHAKE_TIMEOUT, request));
             }
-            let responses = requests.join_all().await.into_iter().flatten().flatten();
-            let responses = responses.filter(|response| response.is_member).collect();
+            let responses = requests.join_all().await.into_iter().flatten().flatten().collect();
             match self.evaluate(responses, durable_shards) {
-                Err(QuorumError::NoPeer | QuorumError::NoQuorum) if limit.is_none_or(|it| started.elapsed() < it) => {}
+                Err(QuorumError::NoPeer | QuorumError::NoQuorum | QuorumError::OtherCluster)
+                    if limit.is_none_or(|it| started.elapsed() < it) => {}
                 result => return result,
             }
             tokio::select! {
@@ -167,9 +205,12 @@ impl QuorumCheck {
     }
 
     fn evaluate(&mut self, responses: Vec<Response>, durable_shards: u32) -> Result<HealthyCluster, QuorumError> {
-        let id = responses.first().ok_or(QuorumError::NoPeer)?.cluster;
+        let Some(id) = responses.iter().find(|response| response.is_member).map(|response| response.cluster) else {
+            let is_foreign = responses.iter().any(|response| ![[0; 16], response.cluster].contains(&self.cluster));
+            return Err(if is_foreign { QuorumError::OtherCluster } else { QuorumError::NoPeer });
+        };
         let mut groups = BTreeSet::new();
-        for response in responses.into_iter().filter(|response| response.cluster == id) {
+        for response in responses.into_iter().filter(|response| response.is_member && response.cluster == id) {
             self.histories.receive(response.sender.raw(), &response.histories, |_| true);
             self.add_addresses(response.contacts);
             groups.extend(response.groups);
@@ -177,17 +218,23 @@ impl QuorumCheck {
         if !self.histories.restored_peers().is_empty() {
             return Err(QuorumError::RestoredPeer);
         }
+        if groups.range(DIVERGED_FLAG..SHARD_COUNT_FLAG).next().is_some() {
+            return Err(QuorumError::Diverged);
+        }
         let reported = groups.last().and_then(|last| last.checked_sub(SHARD_COUNT_FLAG)).unwrap_or(0);
         if !(0..=durable_shards.max(reported)).all(|group| groups.contains(&group)) {
             return Err(QuorumError::NoQuorum);
         }
-        Ok(HealthyCluster { id, contacts: self.addresses.clone().into_iter().collect() })
+        // Without a restart, no peer can have lost an entry that it has acknowledged.
+        let superseded = groups.range(SUPERSEDED_FLAG..DIVERGED_FLAG).filter(|_| self.histories.has_restarted_peer());
+        let superseded = superseded.map(|group| GroupId(group - SUPERSEDED_FLAG)).collect();
+        Ok(HealthyCluster { id, contacts: self.addresses.clone().into_iter().collect(), superseded })
     }
 }
 
 /// Whether the node at `address` responds that `member` does not belong to its cluster.
 pub(crate) async fn is_unlisted(credentials: Credentials, local: Local, address: String, member: MemberId) -> bool {
-    let response = timeout(HANDSHAKE_TIMEOUT, request(credentials, local, address, member)).await;
+    let response = timeout(HANDSHAKE_TIMEOUT, request(credentials, local, address, body_of(member))).await;
     matches!(response, Ok(Some(Response { is_member: false, .. })))
 }
 
@@ -203,19 +250,28 @@ pub async fn has_majority_without(
 ) -> Result<bool, StartError> {
     let (credentials, mut requests) = (Credentials::load(own)?, JoinSet::new());
     for address in addresses {
-        let request = request(credentials.clone(), temporary_identity(own)?, address, member);
+        let request = request(credentials.clone(), temporary_identity(own)?, address, body_of(member));
         requests.spawn(timeout(HANDSHAKE_TIMEOUT, request));
     }
     let mut responses = requests.join_all().await.into_iter().flatten().flatten();
     Ok(responses.any(|it| clusters.contains(&it.cluster) && it.groups.contains(&durable::METADATA.0)))
 }
 
+fn body_of(member: MemberId) -> Bytes {
+    Bytes::from_iter(member.raw().to_le_bytes())
+}
+
+/// The cluster of the node that has sent a request with this body, if it has named one.
+pub(crate) fn cluster_of_request(body: &[u8]) -> Option<Id> {
+    body.get(size_of::<u64>()..)?.first_chunk().copied().filter(|cluster| *cluster != [0; 16])
+}
+
 /// Asks one node. Returns `None` if it is unreachable, or runs an earlier release.
-async fn request(credentials: Credentials, local: Local, address: String, member: MemberId) -> Option<Response> {
+async fn request(credentials: Credentials, local: Local, address: String, body: Bytes) -> Option<Response> {
     let (socket, own_id) = (credentials.connect(&address).await.ok()?, local.node);
     let (mut reader, writer, established) = credentials.open(socket, Role::Connector, local).await.ok()?;
     let link = Link::new(own_id, writer);
-    let request = PeerRequest::Quorum(Bytes::copy_from_slice(&member.raw().to_le_bytes()));
+    let request = PeerRequest::Quorum(body);
     link.send(encode_user(NodeMessage::Request { number: 0, request }.encode(), Class::User));
     let read = async {
         let (sender, mut inbox, mut buffer) = (MemberId::of(established.node), Inbox::default(), vec![0; 4096]);
@@ -270,7 +326,10 @@ pub(crate) fn quorum_response(groups: &Groups, map: &ShardMap, request: &[u8]) -
         let is_outside = |shard| groups.configuration(shard).is_some_and(|it| !it.contains(member));
         shard.is_some_and(|shard| map.has_replica(shard, member) == Some(false) && is_outside(shard))
     };
-    let healthy = groups.ids().filter(|group| has_quorum(group) || is_elsewhere(*group)).map(|group| group.0);
+    let led: BTreeSet<GroupId> = groups.ids().filter(has_quorum).collect();
+    let healthy = groups.ids().filter(|group| led.contains(group) || is_elsewhere(*group)).map(|group| group.0);
+    let ends = log_comparison::decode(request.get(size_of::<u64>() + size_of::<Id>()..).unwrap_or_default());
+    let marked = led.iter().filter_map(|group| log_comparison::compare(groups, member, *group, *ends.get(group)?));
     let count = SHARD_COUNT_FLAG + groups.table().shard_count();
-    [QUORUM_TAG, 1].into_iter().chain(healthy.chain([count]).flat_map(u32::to_le_bytes)).collect()
+    [QUORUM_TAG, 1].into_iter().chain(healthy.chain(marked).chain([count]).flat_map(u32::to_le_bytes)).collect()
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::{ClusterError, GroupStart, MemberId, Node, StartRisk};
+use durable::{Store, TRUNCATED};
 use parking_lot::Mutex;
 use runtime::background;
 use storage::Snapshots;
@@ -17,8 +18,6 @@ use crate::groups::Groups;
 use crate::peers::Peers;
 use crate::wire::RunHistory;
 
-/// An empty snapshot. It exists from the truncation of the log until every group has recovered from it.
-const TRUNCATED: &str = "truncated";
 /// A node that truncated its log waits this many times as long. It has evidence of a loss, which a restart alone is not.
 const TRUNCATED_LOG_FACTOR: u32 = 3;
 /// The time for an election after the voter with the newest log has ended its own wait.
@@ -26,16 +25,8 @@ const ELECTION_MARGIN: Duration = Duration::from_secs(5);
 /// Voters that start together report within this time, so a shorter wait is not logged.
 const LOG_AFTER: Duration = Duration::from_secs(2);
 
-/// Records that recovery has truncated the log, so that a further restart does not forget it.
-pub fn record_truncation(store: &durable::Store) {
-    if let Err(error) = store.write_to_shorten(|| store.snapshots().store(TRUNCATED, &[])) {
-        tracing::warn!(%error, "cannot record the truncation of the write-ahead log");
-    }
-}
-
 /// A wait that is in progress.
 struct VoterWait {
-    risk: StartRisk,
     /// Since when the voters that are present could have elected a leader.
     majority_since: Option<Duration>,
     is_logged: bool,
@@ -45,6 +36,7 @@ pub(crate) struct RestartGuard {
     peers: Arc<Peers>,
     groups: Arc<Groups>,
     snapshots: Snapshots,
+    risk: StartRisk,
     histories: Arc<RunHistories>,
     /// Set from the opening of the groups until their first elections. Locked before the Raft groups.
     voter_wait: Mutex<Option<VoterWait>>,
@@ -53,24 +45,31 @@ pub(crate) struct RestartGuard {
 }
 
 impl RestartGuard {
-    pub(super) fn new(groups: Arc<Groups>, snapshots: Snapshots) -> Self {
-        let peers = Arc::clone(groups.peers());
+    pub(super) fn new(groups: Arc<Groups>, store: &Store) -> Self {
+        let (peers, snapshots) = (Arc::clone(groups.peers()), store.snapshots().clone());
+        let risk = if store.has_truncated_log() { StartRisk::TruncatedLog } else { StartRisk::Restart };
         let histories = Arc::new(RunHistories::load(peers.me().raw(), snapshots.clone()));
         if peers.has_links() {
             histories.begin(peers.incarnation());
         }
-        Self { peers, groups, snapshots, histories, voter_wait: Mutex::default(), newest_log_until: Mutex::default() }
+        Self {
+            peers,
+            groups,
+            snapshots,
+            risk,
+            histories,
+            voter_wait: Mutex::default(),
+            newest_log_until: Mutex::default(),
+        }
     }
 
     /// Opens the groups, and restricts their first elections.
     pub(super) fn open_groups(&self, starts: &[GroupStart]) -> Result<(), ClusterError> {
         let mut voter_wait = self.voter_wait.lock();
         self.groups.open(starts, move |node| {
-            let is_truncated = !matches!(self.snapshots.load(TRUNCATED), Ok(None));
-            let risk = if is_truncated { StartRisk::TruncatedLog } else { StartRisk::Restart };
-            node.await_voters(Some(risk));
+            node.await_voters(Some(self.risk));
             super::move_guard::await_placement(node, starts);
-            *voter_wait = Some(VoterWait { risk, majority_since: None, is_logged: false });
+            *voter_wait = Some(VoterWait { majority_since: None, is_logged: false });
             self.watch_superseded(node);
             node.distrust_leaders(&self.histories.restored_peers());
         })
@@ -81,7 +80,7 @@ impl RestartGuard {
         self.poll_newest_log();
         let mut slot = self.voter_wait.lock();
         let Some(wait) = slot.as_mut() else { return };
-        let is_truncated = wait.risk == StartRisk::TruncatedLog;
+        let is_truncated = self.risk == StartRisk::TruncatedLog;
         let uninterrupted = self.histories.uninterrupted_peers();
         if !is_truncated && !uninterrupted.is_empty() {
             // A standby, or a node without a replica, also keeps running while all voters of a group restart.

@@ -81,6 +81,11 @@ impl Supervisor {
             match runtime.block_on(broker::startup_repair::repair(&settings, &loss, timeout, on_locked)) {
                 Ok(true) => Ok(()),
                 Ok(false) => Err(error),
+                // The error itself advises an empty start.
+                Err(reason) if reason.may_have_only_copy() => Err(anyhow::anyhow!(
+                    "cannot repair this node from its peers ({reason}): {loss}. Keep this data directory, because it can have the only \
+                     copy of confirmed messages. See \"Repair at startup\" in the data integrity guide"
+                )),
                 Err(reason) => Err(error.context(format!("cannot repair this node from its peers ({reason})"))),
             }
         });

@@ -48,7 +48,7 @@ use crate::{
     error::{Damage, StorageError},
     fs::{BLOCK_BYTES, File, FileSystem, free_name, read_up_to},
     identity::Identity,
-    types::{FileId, FileNumber, FrameNumber, GroupId},
+    types::{FileId, FileNumber, FrameNumber},
 };
 
 /// What opening found.
@@ -103,10 +103,28 @@ pub(super) fn open(
     for Damage { file, offset, lost } in &recovered.damage {
         tracing::error!(file = %file.display(), offset, lost, "write-ahead log is corrupt; skipped unreadable entries");
     }
-    let cache = Mutex::new(ChunkCache::new(options.cache_bytes));
+    let accepted = (!recovered.damage.is_empty()).then_some(accepted);
     let shared = Arc::new(Shared {
+        accepted: Mutex::new(accepted),
+        ..shared(fs, dir, options, identity, state, pool, read_errors)
+    });
+    let writer = Writer::new(shared.clone(), completion, end.file, end.next_frame, end.session);
+    Ok((Log { shared }, writer, recovered))
+}
+
+fn shared(
+    fs: Arc<dyn FileSystem>,
+    dir: &Path,
+    options: LogOptions,
+    identity: Identity,
+    state: State,
+    pool: Pool,
+    read_errors: ReadErrors,
+) -> Shared {
+    Shared {
         fs,
         dir: dir.to_path_buf(),
+        cache: Mutex::new(ChunkCache::new(options.cache_bytes)),
         options,
         identity,
         inbox: Mutex::new(Inbox::default()),
@@ -114,41 +132,51 @@ pub(super) fn open(
         state: RwLock::new(state),
         pool,
         is_switching: false.into(),
-        cache,
         reading: Mutex::default(),
         read_errors,
-        accepted: Mutex::new((!recovered.damage.is_empty()).then_some(accepted)),
+        accepted: Mutex::new(None),
         stopped: RwLock::new(None),
         maintenance: Mutex::new(true),
         wake_maintenance: Condvar::new(),
         at_disk: AtDisk::new(),
         activity: Activity::default(),
-    });
-    let writer = Writer::new(shared.clone(), completion, end.file, end.next_frame, end.session);
-    Ok((Log { shared }, writer, recovered))
+    }
 }
 
 impl Log {
-    /// Reads a group's newest readable hard state from a log that may be corrupt, and changes no log file. Also returns whether the
-    /// log is corrupt or missing.
+    /// Opens the readable part of a log that may be corrupt, and changes no log file. The log has no writer. Also returns whether it is
+    /// corrupt or missing.
     ///
     /// # Errors
     /// The log cannot be opened even if its corruption is accepted.
-    pub fn peek_hard_state(
-        fs: &Arc<dyn FileSystem>,
+    pub fn open_read_only(
+        fs: Arc<dyn FileSystem>,
         dir: &Path,
         identity: Identity,
         options: LogOptions,
-        group: GroupId,
-    ) -> Result<(Vec<u8>, bool), StorageError> {
+    ) -> Result<(Log, bool), StorageError> {
         let options = LogOptions { accept_damage: true, verify: Verify::Newest, ..options };
         fs.create_dir(dir).map_err(StorageError::io("create", dir))?;
         let pool = Pool::open(fs.clone(), dir, options.clone())?;
-        let mut recovery = Recovery { is_read_only: true, ..Recovery::new(&**fs, dir, &pool, identity, &options)? };
+        let mut recovery = Recovery { is_read_only: true, ..Recovery::new(&*fs, dir, &pool, identity, &options)? };
         recovery.read_all()?;
         recovery.check_newest_file()?;
-        let hard_state = recovery.state.groups.get(&group).map(|log| log.hard_state.to_vec());
-        Ok((hard_state.unwrap_or_default(), recovery.end.is_none() || !recovery.recovered.damage.is_empty()))
+        let Recovery { state, recovered, read_errors, end, .. } = recovery;
+        let shared = Arc::new(shared(fs, dir, options, identity, state, pool, read_errors));
+        Ok((Log { shared }, end.is_none() || !recovered.damage.is_empty()))
+    }
+
+    /// Erases the traces of a torn tail, so that the next opening does not report it. It must precede the first write.
+    ///
+    /// Opening does this itself unless the log [is replicated](LogOptions::is_replicated). A replica must first record the truncation.
+    ///
+    /// # Errors
+    /// The file cannot be written. The log is usable nevertheless.
+    pub fn erase_torn_tail(&self, torn: &TornTail) -> Result<(), StorageError> {
+        let Shared { fs, pool, .. } = &*self.shared;
+        let file = fs.open(&torn.file).map_err(StorageError::io("open", &torn.file))?;
+        let erased = pool.overwrite(|| wipe(&*file, torn.offset, torn.dropped_bytes)).and_then(|()| file.sync());
+        erased.map_err(StorageError::io("clear the tail of", &torn.file))
     }
 }
 
@@ -472,9 +500,11 @@ impl<'a> Recovery<'a> {
         }
         if traces.end > u64::from(offset) && !self.ends_in_damage && !self.is_read_only {
             let dropped_bytes = traces.end - u64::from(offset);
-            self.pool
-                .overwrite(|| wipe(&**file, u64::from(offset), dropped_bytes))
-                .map_err(StorageError::io("clear the tail of", path))?;
+            if !self.options.is_replicated {
+                self.pool
+                    .overwrite(|| wipe(&**file, u64::from(offset), dropped_bytes))
+                    .map_err(StorageError::io("clear the tail of", path))?;
+            }
             self.recovered.torn = Some(TornTail { file: path.to_path_buf(), offset: u64::from(offset), dropped_bytes });
         }
         Ok(())

@@ -1,0 +1,51 @@
+//! The part of a [quorum check](super::quorum_check) in which the leaders compare their logs with the readable part of a corrupt one.
+//!
+//! A majority proves that it has all committed entries only if none of its disks has gone back in time. A restore from a copy of a
+//! running node leaves no other trace than the log.
+
+use std::collections::BTreeMap;
+
+use cluster::{MemberId, Position, StoredEnd};
+use storage::GroupId;
+use topology::ShardId;
+
+use crate::groups::Groups;
+
+/// Marks a group whose leader lacks an entry that the member knows to be committed.
+pub(super) const DIVERGED_FLAG: u32 = 1 << 30;
+/// Marks a group whose leader lacks the member's last entry.
+pub(super) const SUPERSEDED_FLAG: u32 = 1 << 29;
+/// The numbers in the record of one group: the group, and the index and term of two positions.
+const RECORD_NUMBERS: usize = 5;
+
+/// The ends of a stopped node's logs.
+pub type LogEnds = BTreeMap<GroupId, StoredEnd>;
+
+pub(super) fn encode(ends: &LogEnds) -> impl Iterator<Item = u8> {
+    let record = |(group, StoredEnd { committed, last }): (&GroupId, &StoredEnd)| -> [u64; RECORD_NUMBERS] {
+        [group.0.into(), committed.index, committed.max_term, last.index, last.max_term]
+    };
+    ends.iter().flat_map(record).flat_map(u64::to_le_bytes)
+}
+
+pub(super) fn decode(bytes: &[u8]) -> LogEnds {
+    let max_numbers = RECORD_NUMBERS * (1 + ShardId::MAX_COUNT as usize);
+    let numbers: Vec<u64> = bytes.as_chunks().0.iter().take(max_numbers).copied().map(u64::from_le_bytes).collect();
+    let record = |&[group, index, max_term, last, last_term]: &[u64; RECORD_NUMBERS]| {
+        let end =
+            StoredEnd { committed: Position { index, max_term }, last: Position { index: last, max_term: last_term } };
+        Some((GroupId(u32::try_from(group).ok()?), end))
+    };
+    numbers.as_chunks().0.iter().filter_map(record).collect()
+}
+
+/// The marked number of a group that this node leads, if its log lacks entries of `member`.
+pub(super) fn compare(groups: &Groups, member: MemberId, group: GroupId, end: StoredEnd) -> Option<u32> {
+    let lacks = |position| groups.inspect(|node| node.lacks(group, position)) == Some(true);
+    // `recover_shard` removes the lost replicas, and gives up their entries on purpose.
+    let is_replica = groups.view(group).is_some_and(|view| view.configuration.contains(member));
+    if is_replica && lacks(end.committed) {
+        return Some(DIVERGED_FLAG | group.0);
+    }
+    lacks(end.last).then_some(SUPERSEDED_FLAG | group.0)
+}
