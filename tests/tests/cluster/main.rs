@@ -8,6 +8,7 @@ mod audit;
 mod bad_blocks;
 mod catch_up_and_repair;
 mod clocks;
+mod copies;
 mod damage_of_clusters;
 mod delayed_actions;
 mod deleted_stream_files;

@@ -194,8 +194,11 @@ impl Driver {
                     self.refuse(reader, writer, node, NodeMessage::Nodes(Vec::new())).await;
                 }
             }
-            Ok(Ok((reader, writer, established))) => {
+            Ok(Ok((mut reader, writer, mut established))) => {
                 drop(permit);
+                if !self.await_sole_process(&mut reader, role, &mut established).await {
+                    return false;
+                }
                 if self.run_link(reader, writer, role, established).await {
                     tokio::time::sleep(HANDSHAKE_TIMEOUT / 5).await;
                     return true;

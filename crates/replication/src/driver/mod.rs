@@ -3,6 +3,7 @@
 mod connections;
 mod foreign_callers;
 mod receiver;
+mod second_process;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,0 +1,81 @@
+//! Copies of data directories that start beside their running cluster, with its secret, do not change it.
+
+use std::ffi::OsString;
+use std::fs;
+use std::path::Path;
+
+use warrenmq_tests::cluster::{Cluster, free_address};
+use warrenmq_tests::{Node, Setup, Starting, Wire, eventually};
+
+use crate::catch_up_and_repair::{await_compaction, declare, fill};
+use crate::one_history::copy;
+
+const COUNT: usize = 150;
+
+/// A running cluster, and a cold backup of each node in `directory`. The backups have the addresses of the members in a snapshot.
+fn cluster_with_backups(directory: &Path) -> Cluster {
+    let mut cluster = Cluster::start_with(crate::catch_up_and_repair::CONFIG);
+    declare(cluster.node(0));
+    fill(cluster.node(0), 0..COUNT);
+    cluster.is_whole();
+    cluster.nodes().into_iter().for_each(await_compaction);
+    let originals = cluster.nodes().map(Node::data_dir);
+    (0..3).for_each(|number| cluster.kill(number));
+    (0..3).for_each(|number| copy(&originals[number], &directory.join(number.to_string())));
+    cluster.start_missing();
+    cluster.is_whole();
+    cluster
+}
+
+/// The setup of a node's backup, with other values for these options.
+fn setup_of_copy(cluster: &Cluster, number: usize, directory: &Path, options: &[(&str, &str)]) -> Setup {
+    let mut setup = Setup { data_dir: Some(directory.join(number.to_string())), ..cluster.setup(number).clone() };
+    for (option, value) in options {
+        let at = setup.arguments.iter().position(|word| word == option).expect("each node has the option");
+        setup.arguments[at + 1] = OsString::from(value);
+    }
+    setup
+}
+
+#[track_caller]
+fn assert_is_unchanged(cluster: &Cluster) {
+    cluster.is_whole();
+    Wire::open(cluster.node(0)).has_ready("queue", COUNT as u32);
+}
+
+#[test]
+fn a_restore_drill_with_a_new_node_list_forms_its_own_cluster() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let mut cluster = cluster_with_backups(directory.path());
+    let (names, addresses) = (["x", "y", "z"], [(); 3].map(|()| free_address().to_string()));
+    let peers = [0, 1, 2].map(|number| format!("{}={}", names[number], addresses[number])).join(",");
+    // No connected original keeps its copy out, and no copy takes the place of the third original.
+    cluster.stop(0);
+    let drill = [0, 1].map(|number| {
+        let options = [("--node-name", names[number]), ("--cluster-listen", &addresses[number]), ("--peers", &peers)];
+        Starting::begin(setup_of_copy(&cluster, number, directory.path(), &options))
+    });
+    let drill = drill.map(|node| node.end().expect("the copies are a majority"));
+    drill[0].ctl_ok(&["purge_queue", "queue"]);
+    assert!(!cluster.node(2).log().contains("node=\"x\""), "{}", cluster.node(2).log());
+    cluster.start_missing();
+    assert_is_unchanged(&cluster);
+}
+
+#[test]
+fn a_copy_does_not_take_the_place_of_its_connected_original() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let cluster = cluster_with_backups(directory.path());
+    let address = free_address().to_string();
+    let copy = Starting::begin(setup_of_copy(&cluster, 0, directory.path(), &[("--cluster-listen", &address)]));
+    for number in [1, 2] {
+        eventually("the copy is refused", || {
+            cluster.node(number).log().contains("copy of the data directory of a connected")
+        });
+    }
+    assert_is_unchanged(&cluster);
+    copy.ctl(&["shutdown"]);
+    assert!(copy.end().is_err(), "it has no majority");
+    let entries = fs::read_dir(cluster.node(0).data_dir()).expect("the directory exists");
+    assert!(!entries.flatten().any(|entry| entry.file_name() == "quarantine-1"));
+}
