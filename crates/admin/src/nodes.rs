@@ -182,8 +182,25 @@ impl Admin {
         Ok(())
     }
 
-    /// Takes a node out of the cluster.
+    /// Removes a member from the cluster.
+    ///
+    /// # Errors
+    /// The only remaining voter has a clock that is ahead, or the metadata cannot be changed.
     pub async fn forget(&mut self, member: MemberId) -> Result<Applied, AdminError> {
+        let peers = self.node.peers();
+        let mut voters = peers.members();
+        voters.retain(|it| !peers.is_standby(*it));
+        if let [one, other] = voters[..]
+            && let Some(remaining) = [(one, other), (other, one)].into_iter().find(|it| it.0 == member).map(|it| it.1)
+            && let Some(lead) = self.node.time().clock_lead(remaining)
+        {
+            return Err(AdminError::Refused(format!(
+                "the clock of node {} is {} seconds ahead of the cluster time, so nothing was changed. As the only node, it would expire \
+                 messages early. Synchronize the clocks first",
+                peers.member_name(remaining).unwrap_or_default(),
+                lead.as_secs()
+            )));
+        }
         let op = ClusterOp::RemoveNode { member: member.raw() }.into();
         Ok(self.link.change(Change { vhost: "".into(), op }).await?)
     }

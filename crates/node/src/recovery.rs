@@ -129,6 +129,13 @@ pub fn known_peers(settings: &Settings) -> (Option<[u8; 16]>, Vec<String>) {
     (formation.filter(|it| !it.is_forming()).map(|it| it.cluster_id()), addresses)
 }
 
+/// How far the system clock of a stopped node was ahead of its cluster's time, unless it has evidently been corrected.
+#[must_use]
+pub fn clock_lead(settings: &Settings) -> Option<Duration> {
+    let (_, snapshots, _lock) = crate::startup_repair::open_existing(&settings.data_dir)?;
+    replication::recorded_clock_lead(&snapshots)
+}
+
 /// Fails on a corrupt segment. The store of a cluster member would quarantine it and rely on the other nodes.
 fn check_segments(settings: &Settings) -> Result<(), StorageError> {
     let dir = &settings.data_dir;

@@ -130,7 +130,7 @@ impl Node {
         let groups = Groups::new(Arc::clone(&peers), table, &store);
         groups.limit_log_catch_up(settings.integrity.catch_up_bytes_per_second);
         let (membership, direct_replies) = (Arc::new(Membership::load(groups, &store)?), Arc::default());
-        let driver = Arc::new(Driver::new(Arc::clone(&membership), Arc::clone(&direct_replies)));
+        let driver = Arc::new(Driver::new(Arc::clone(&membership), Arc::clone(&direct_replies), store.snapshots()));
         let (store, directory) = (Arc::new(store), Arc::new(settings.empty_directory()));
         let Settings { log_file_bytes, deliver_before_sync, consumer_disconnected_timeout_ms, integrity, .. } =
             settings;

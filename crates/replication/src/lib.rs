@@ -46,7 +46,7 @@ pub use peers::{ExchangeLink, IncomingRequest, MAX_QUEUED_REQUESTS, PeerState, P
 pub use settings::{ClusterSettings, is_name_of};
 pub use start_error::{DataLoss, StartError};
 pub use table::{Announcement, InlineLimits, InlineTurn, ShardLoad, ShardTable};
-pub use time::{CLOCK_TOLERANCE_MS, ClockStatus, ClusterTime};
+pub use time::{CLOCK_TOLERANCE_MS, ClockStatus, ClusterTime, recorded_clock_lead};
 pub use timeouts::Timeouts;
 pub use transport::{CommandConnection, Credentials};
 pub use wire::{ExchangeStateBatch, NodeMessage, PeerRequest, ShardStatus, encode_batch};

@@ -55,6 +55,9 @@ pub(crate) struct RecoverArgs {
     /// Recover although this node does not store some shards; their queues lose all messages
     #[arg(long)]
     accept_loss: bool,
+    /// Recover although this node's clock was ahead of the cluster's time; if it still is, messages expire early
+    #[arg(long)]
+    accept_clock: bool,
     /// Do not ask for confirmation
     #[arg(long, short)]
     yes: bool,
@@ -69,6 +72,17 @@ pub(crate) fn run(args: &RecoverArgs) -> anyhow::Result<()> {
     let mut out = std::io::stdout();
     writeln!(out, "Data directory: {}\n", settings.data_dir.display())?;
     examine(args, &settings, addresses.clone(), &mut out)?;
+    if let Some(lead) = recovery::clock_lead(&settings) {
+        let finding = format!(
+            "the clock of this node was {} seconds ahead of the cluster's time. As the only node, it would expire messages early",
+            lead.as_secs()
+        );
+        ensure!(
+            args.accept_clock || args.dry_run,
+            "{finding}, so nothing was changed. Correct the clock. If it is correct now, pass --accept-clock"
+        );
+        writeln!(out, "Warning: {finding}.\n")?;
+    }
     writeln!(out, "{CONSEQUENCES}")?;
     if args.dry_run {
         return Ok(writeln!(out, "Dry run: nothing was changed.")?);

@@ -316,3 +316,53 @@ fn a_forward_step_that_is_undone_postpones_no_expiry_in_a_durable_queue() {
     c.all_confirmed(1..=1);
     c.has_ready("short", 0);
 }
+
+/// Node `a` runs with a clock that is ahead, and has the messages of [`fill`].
+fn start_with_outlier(clock: &FakeClock) -> Cluster {
+    let mut cluster = start(clock);
+    fill(cluster.node(0));
+    cluster.stop(0);
+    clock.set_error(DAY_SECONDS);
+    cluster.start_missing();
+    await_outlier(&cluster);
+    cluster.is_whole();
+    cluster
+}
+
+#[test]
+fn a_reset_does_not_leave_a_node_with_a_clock_ahead_alone() {
+    let Some(clock) = FakeClock::new() else { return };
+    let cluster = start_with_outlier(&clock);
+    for (number, command) in [(2, "stop_app"), (2, "reset"), (1, "stop_app")] {
+        cluster.node(number).ctl_ok(&[command]);
+    }
+    let (_, error) = cluster.node(1).ctl_fails(&["reset"]);
+    assert!(error.contains("the clock of node a is 86"), "{error}");
+    clock.set_error(0);
+    cluster.node(1).ctl_ok(&["reset"]);
+    check(cluster.node(0));
+}
+
+#[test]
+fn recover_refuses_until_a_clock_that_was_ahead_is_corrected() {
+    let Some(clock) = FakeClock::new() else { return };
+    let mut cluster = start_with_outlier(&clock);
+    let (data_dir, setup) = (cluster.node(0).data_dir(), cluster.setup(0).clone());
+    eventually("the lead is recorded", || {
+        let files = crate::catch_up_and_repair::files(&data_dir.join("snapshots"), "");
+        files.iter().any(|file| file.to_string_lossy().contains("clock-lead"))
+    });
+    (0..3).for_each(|number| cluster.kill(number));
+    let recover = |options: &[&str]| {
+        let mut command = std::process::Command::new(warrenmq_tests::node::binary());
+        command.args(["recover", "--data-dir"]).arg(&data_dir).args(options).envs(setup.environment.clone());
+        command.args(setup.arguments.iter().skip_while(|word| *word != "--peers")).output().expect("it runs")
+    };
+    let error = String::from_utf8(recover(&["--yes"]).stderr).expect("UTF-8");
+    assert!(error.contains("seconds ahead") && error.contains("--accept-clock"), "{error}");
+    assert!(String::from_utf8_lossy(&recover(&["--dry-run"]).stdout).contains("Warning: the clock"));
+    clock.set_error(0);
+    assert!(recover(&["--yes"]).status.success());
+    cluster.start_one(0);
+    check(cluster.node(0));
+}

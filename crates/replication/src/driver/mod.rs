@@ -17,8 +17,10 @@ use cluster::link::Established;
 use cluster::wire::{Class, PeerMessage, encode_user};
 use inboxes::{DirectReplies, FeatureLevel, LeaderInput, MetadataInput, ReplyKey, ShardAddress, ShardInput};
 use parking_lot::Mutex;
+use storage::Snapshots;
 use topology::{QueueLocation, ShardId};
 
+use self::foreign_callers::ForeignCallers;
 use crate::groups::{Groups, removal_response};
 use crate::log_host::SentTo;
 use crate::membership::Membership;
@@ -60,11 +62,11 @@ impl std::fmt::Debug for Driver {
 
 impl Driver {
     /// The caller spawns [`Self::run_timer`] and [`Self::run_links`].
-    pub fn new(membership: Arc<Membership>, direct_replies: Arc<DirectReplies>) -> Self {
+    pub fn new(membership: Arc<Membership>, direct_replies: Arc<DirectReplies>, snapshots: &Snapshots) -> Self {
         let groups = Arc::clone(membership.groups());
         Self {
             peers: Arc::clone(groups.peers()),
-            time: Arc::new(ClusterTime::new(Arc::clone(&groups))),
+            time: Arc::new(ClusterTime::new(Arc::clone(&groups), snapshots.clone())),
             groups,
             membership,
             direct_replies,

@@ -6,7 +6,7 @@
 /// Clocks agree if they differ by at most this many milliseconds. A forward step of this size is followed at once.
 pub const CLOCK_TOLERANCE_MS: u64 = 1000;
 /// A node whose clock differs from the majority by more than this many milliseconds transfers its leadership.
-const MAX_LEADER_SKEW_MS: u64 = 5000;
+pub(super) const MAX_LEADER_SKEW_MS: u64 = 5000;
 /// A larger forward step than the tolerance is followed after it has lasted for this long. The cluster time cannot step back.
 const STEP_DELAY_MS: u64 = 10_000;
 /// How long a starting node waits for the remaining voters while the clocks of the connected voters disagree.

@@ -3,6 +3,7 @@
 //! A node sends a clock request whenever it receives a status message, so it samples each peer once per second.
 
 mod agreement;
+mod clock_lead;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,10 +14,13 @@ use durable::METADATA;
 use inboxes::FeatureLevel;
 use parking_lot::Mutex;
 use runtime::clock;
+use storage::Snapshots;
 use tokio::sync::SetOnce;
 
-use self::agreement::{Bounds, Samples, TimeAgreement};
+use self::agreement::{Bounds, MAX_LEADER_SKEW_MS, Samples, TimeAgreement};
 pub use self::agreement::{CLOCK_TOLERANCE_MS, ClockStatus};
+use self::clock_lead::StoredClockLead;
+pub use self::clock_lead::recorded_clock_lead;
 use crate::groups::Groups;
 use crate::peers::Peers;
 use crate::wire::{ClockReport, NodeMessage};
@@ -94,6 +98,11 @@ impl TimeState {
         self.resumed_ms = monotonic_ms;
     }
 
+    /// How far a system clock with this offset is ahead of the cluster time, if that exceeds the tolerance for a leader.
+    fn lead_ms(&self, system: u64) -> Option<u64> {
+        system.checked_sub(self.agreement.time()?.earliest).filter(|lead_ms| *lead_ms > MAX_LEADER_SKEW_MS)
+    }
+
     /// Adds a sample, unless it was requested before the time resumed.
     fn add_sample(&mut self, from: MemberId, sample: Sample) {
         if sample.sent_ms >= self.resumed_ms {
@@ -135,12 +144,13 @@ pub struct ClusterTime {
     state: Mutex<TimeState>,
     /// See [`Self::superseded`].
     superseded: SetOnce<()>,
+    stored_lead: Arc<StoredClockLead>,
 }
 
 impl ClusterTime {
-    pub(crate) fn new(groups: Arc<Groups>) -> Self {
-        let time =
-            Self { peers: Arc::clone(groups.peers()), groups, state: Mutex::default(), superseded: SetOnce::new() };
+    pub(crate) fn new(groups: Arc<Groups>, snapshots: Snapshots) -> Self {
+        let (peers, stored_lead) = (Arc::clone(groups.peers()), Arc::new(StoredClockLead::load(snapshots)));
+        let time = Self { peers, groups, state: Mutex::default(), superseded: SetOnce::new(), stored_lead };
         time.update_time();
         time
     }
@@ -175,6 +185,16 @@ impl ClusterTime {
     /// How this node's clocks differ from those of the majority.
     pub fn clock_status(&self) -> ClockStatus {
         self.state.lock().agreement.status()
+    }
+
+    /// How far the system clock of a member is ahead of the cluster time. `None` if that is unknown, or within the tolerance for a leader.
+    pub fn clock_lead(&self, member: MemberId) -> Option<Duration> {
+        let state = self.state.lock();
+        let system = match member == self.peers.me() {
+            true => clock::system_ms().saturating_sub(clock::monotonic_ms()),
+            false => state.samples.get(&member)?.system.earliest,
+        };
+        state.lead_ms(system).map(Duration::from_millis)
     }
 
     pub(crate) fn request_clock(&self, member: MemberId) {
@@ -262,6 +282,10 @@ impl ClusterTime {
         clock::set_sole_voter(samples.voters == 1 && samples.is_voter);
         if let Some(step_ms) = state.agreement.pending_step_ms().filter(|_| !was_stepping) {
             tracing::warn!(step_ms, "system clocks have stepped forwards; the cluster time follows in 10 seconds");
+        }
+        // The clock is not outvoted if the cluster time is about to follow it.
+        if state.agreement.time().is_some() && state.agreement.pending_step_ms().is_none() {
+            self.stored_lead.update(state.lead_ms(own));
         }
         log_change(before, state.agreement.status());
         self.update_outliers(&mut state);
