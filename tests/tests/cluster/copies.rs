@@ -51,13 +51,20 @@ fn a_restore_drill_with_a_new_node_list_forms_its_own_cluster() {
     let peers = [0, 1, 2].map(|number| format!("{}={}", names[number], addresses[number])).join(",");
     // No connected original keeps its copy out, and no copy takes the place of the third original.
     cluster.stop(0);
-    let drill = [0, 1].map(|number| {
+    let begin = |number: usize| {
         let options = [("--node-name", names[number]), ("--cluster-listen", &addresses[number]), ("--peers", &peers)];
         Starting::begin(setup_of_copy(&cluster, number, directory.path(), &options))
-    });
-    let drill = drill.map(|node| node.end().expect("the copies are a majority"));
+    };
+    let drill = [0, 1].map(begin).map(|node| node.end().expect("the copies are a majority"));
     drill[0].ctl_ok(&["purge_queue", "queue"]);
-    assert!(!cluster.node(2).log().contains("node=\"x\""), "{}", cluster.node(2).log());
+    // A new member learns the addresses from a snapshot that has the new names.
+    fill(&drill[0], 0..COUNT);
+    drill.iter().for_each(await_compaction);
+    fs::remove_dir_all(directory.path().join("2")).expect("the backup exists");
+    let empty = begin(2).end().expect("it joins the copies");
+    eventually("the drill is complete", || empty.ctl_ok(&["cluster_status"]).matches("has all data").count() == 3);
+    let log = cluster.node(2).log();
+    assert!(names.iter().all(|name| !log.contains(&format!("node=\"{name}\""))), "{log}");
     cluster.start_missing();
     assert_is_unchanged(&cluster);
 }

@@ -120,6 +120,21 @@ impl ReplicatedMetadata {
             }
             changes.push(ClusterOp::AddNode { member, node });
         }
+        // A later start, or a new member, could not tell that the cluster has moved. A member that returns announces its address again.
+        let is_changed = |member| {
+            changes.iter().any(|it| matches!(it, ClusterOp::RemoveNode { member: other } | ClusterOp::ReadmitNode { replacement: other, .. } if *other == member))
+        };
+        let absent = self
+            .state
+            .nodes
+            .iter()
+            .filter(|(member, _)| **member != self.peers.me().raw() && !is_up(**member) && !is_changed(**member));
+        let superseded = absent.filter(|(_, node)| self.shards.membership().is_superseded(&node.address));
+        let cleared = Vec::from_iter(superseded.map(|(&member, node)| ClusterOp::AddNode {
+            member,
+            node: NodeRecord { address: "".into(), ..node.clone() },
+        }));
+        changes.extend(cleared);
         // The groups must learn of a removal and its replacement together.
         self.in_one_entry(|task| changes.into_iter().for_each(|change| task.conclude(change)));
     }

@@ -234,6 +234,11 @@ impl Membership {
         neighbours
     }
 
+    /// Whether the configured node list has replaced this stored address.
+    pub fn is_superseded(&self, address: &str) -> bool {
+        self.superseded_addresses.read().contains(address)
+    }
+
     /// The number of running nodes, including this one, that have not received the cluster's metadata. They cannot vote.
     pub fn count_empty_nodes(&self) -> usize {
         let peers = self.peers.list().into_iter().filter(|peer| peer.is_up && !peer.has_data).count();
