@@ -7,7 +7,7 @@ use std::path::Path;
 use warrenmq_tests::cluster::{Cluster, free_address};
 use warrenmq_tests::{Node, Setup, Starting, Wire, eventually};
 
-use crate::catch_up_and_repair::{await_compaction, declare, fill};
+use crate::catch_up_and_repair::{await_compaction, declare, fill, flip, newest_log_file};
 use crate::one_history::copy;
 
 const COUNT: usize = 150;
@@ -83,6 +83,12 @@ fn a_copy_does_not_take_the_place_of_its_connected_original() {
     assert_is_unchanged(&cluster);
     copy.ctl(&["shutdown"]);
     assert!(copy.end().is_err(), "it has no majority");
-    let entries = fs::read_dir(cluster.node(0).data_dir()).expect("the directory exists");
-    assert!(!entries.flatten().any(|entry| entry.file_name() == "quarantine-1"));
+    assert!(!cluster.node(0).data_dir().join("quarantine-1").exists());
+
+    // A repair would join under a new member ID.
+    flip(&newest_log_file(&directory.path().join("0")), 20);
+    let mut corrupt = setup_of_copy(&cluster, 0, directory.path(), &[("--cluster-listen", &address)]);
+    corrupt.config.get_or_insert_default().push_str("cluster_formation.discovery_retry_limit = 2\n");
+    let refusal = Node::try_start(corrupt).err().expect("the copy does not start");
+    assert!(refusal.reason().contains("a copy of the data directory of a running member"), "{}", refusal.reason());
 }

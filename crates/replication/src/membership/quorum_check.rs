@@ -42,6 +42,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Marks the number of shards in a response. Earlier releases take it for an unknown group, and ignore it.
 const SHARD_COUNT_FLAG: u32 = 1 << 31;
 
+/// The only element of a response to a repair if the member itself is connected.
+const CONNECTED_MARK: u32 = 1 << 28;
+
 /// Why a node must keep its corrupt data.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -60,6 +63,9 @@ pub enum QuorumError {
         "this node has committed data that the other nodes lack, probably because they were restored from older copies"
     )]
     Diverged,
+    /// Another process has a link under this node's member ID.
+    #[error("this node has a copy of the data directory of a running member")]
+    Copy,
     /// The nodes that respond have another cluster ID.
     #[error(
         "no running node confirms that this node is a member of its cluster; the other nodes belong to another cluster"
@@ -182,7 +188,7 @@ impl QuorumCheck {
             }
             let responses = requests.join_all().await.into_iter().flatten().flatten().collect();
             match self.evaluate(responses, durable_shards) {
-                Err(QuorumError::NoPeer | QuorumError::NoQuorum | QuorumError::OtherCluster)
+                Err(QuorumError::NoPeer | QuorumError::NoQuorum | QuorumError::OtherCluster | QuorumError::Copy)
                     if limit.is_none_or(|it| started.elapsed() < it) => {}
                 result => return result,
             }
@@ -214,6 +220,10 @@ impl QuorumCheck {
             self.histories.receive(response.sender.raw(), &response.histories, |_| true);
             self.add_addresses(response.contacts);
             groups.extend(response.groups);
+        }
+        // It can also be this node's own link from before a power failure, which times out.
+        if groups.contains(&CONNECTED_MARK) {
+            return Err(QuorumError::Copy);
         }
         if !self.histories.restored_peers().is_empty() {
             return Err(QuorumError::RestoredPeer);
@@ -313,6 +323,9 @@ pub(crate) fn quorum_response(groups: &Groups, map: &ShardMap, request: &[u8]) -
         return Bytes::from_static(&[QUORUM_TAG, 0]);
     };
     let connected = peers.connected();
+    if cluster_of_request(request).is_some() && (member == peers.me() || connected.contains(&member)) {
+        return [QUORUM_TAG, 1].into_iter().chain(CONNECTED_MARK.to_le_bytes()).collect();
+    }
     let is_available = |voter: MemberId| voter != member && (voter == peers.me() || connected.contains(&voter));
     let has_quorum = |group: &GroupId| {
         // A voter that is catching up can still need an entry of which the member has the only intact copy.
