@@ -13,7 +13,7 @@ use warrenmq_tests::mqtt::{self, Connect, Publish};
 use warrenmq_tests::node::binary;
 use warrenmq_tests::{Node, Wire, With, eventually};
 
-use crate::catch_up_and_repair::{CONFIG, await_compaction, files};
+use crate::catch_up_and_repair::{CONFIG, await_compaction, files, flip, newest_log_file};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 /// A leader without a majority steps down within this time, and then writes nothing.
@@ -110,4 +110,14 @@ fn a_late_node_saves_its_messages_after_more_elections_than_the_others_remember(
     restore(cluster.node(late), ".json", &["--queue", "found"]);
     let found = client.get("found").expect("a message");
     assert_eq!((found.text(), found.properties.headers()), ("late message", &Some(binary_headers())));
+}
+
+#[test]
+fn a_late_node_with_a_corrupt_log_saves_its_messages_before_the_repair() {
+    let (mut cluster, late, _) = continue_without_the_late_node();
+    flip(&newest_log_file(cluster.setup(late).data_dir.as_ref().expect("each node has its own")), 20);
+    cluster.start_one(late);
+    assert!(cluster.node(late).data_dir().join("quarantine-1").exists());
+    restore(cluster.node(late), ".json", &["--queue", "q"]);
+    assert_eq!(Wire::open(cluster.node(late)).take_text("q").as_deref(), Some("late message"));
 }

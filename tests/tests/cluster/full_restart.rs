@@ -18,8 +18,6 @@ use crate::scaling::join;
 /// No test lasts this long.
 const NO_TIMEOUT: &str = "cluster.full_restart_timeout = 600000\nlog.file = node.log\n";
 
-const REFUSED_REPAIR: &str = "this node has committed data that the other nodes lack";
-
 fn publish(node: &Node, body: &str) {
     let mut client = Wire::open(node);
     client.call(queue_declare("q").with(|m| m.durable = true));
@@ -119,10 +117,7 @@ fn continue_without_the_newest_log(compacts: bool) -> Cluster {
 
 /// Starts node 0. It must save the message that the others lack, or stop if it had recorded the commit before it was killed.
 fn assert_keeps_second_message(cluster: &Cluster) {
-    let mut node = match Node::try_start(cluster.setup(0).clone()) {
-        Err(refusal) if refusal.reason().contains(REFUSED_REPAIR) => return,
-        started => started.ok(),
-    };
+    let mut node = Node::try_start(cluster.setup(0).clone()).ok();
     let log = || fs::read_to_string(data_dir(cluster, 0).join("node.log")).unwrap_or_default();
     let has_saved = || log().contains("saved messages that the cluster lacks");
     eventually("the node stops or saves the message", || has_saved() || log().contains("diverges"));
@@ -148,13 +143,6 @@ fn a_late_node_keeps_such_a_message_after_the_others_have_compacted_their_logs()
 }
 
 #[test]
-fn a_late_node_with_a_corrupt_log_keeps_such_a_message() {
-    let cluster = continue_without_the_newest_log(true);
-    flip(&newest_log_file(&data_dir(&cluster, 0)), 20);
-    assert_keeps_second_message(&cluster);
-}
-
-#[test]
 fn a_corrupt_node_is_not_repaired_from_nodes_that_lack_its_committed_entries() {
     let mut cluster = Cluster::start_with(CONFIG);
     publish(cluster.node(0), "first");
@@ -176,7 +164,7 @@ fn a_corrupt_node_is_not_repaired_from_nodes_that_lack_its_committed_entries() {
     [2, 1].into_iter().for_each(|number| cluster.start_one(number));
     flip(&newest_log_file(&data_dir(&cluster, 0)), 20);
     let refusal = Node::try_start(cluster.setup(0).clone()).err().expect("it has the only copy");
-    assert!(refusal.reason().contains(REFUSED_REPAIR), "{}", refusal.reason());
+    assert!(refusal.reason().contains("committed data that the other nodes lack"), "{}", refusal.reason());
     assert!(!refusal.reason().contains("empty data directory"), "{}", refusal.reason());
     assert!(!data_dir(&cluster, 0).join("quarantine-1").exists());
 }

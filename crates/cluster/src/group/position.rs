@@ -10,6 +10,8 @@ use super::hard_state::HardState;
 pub struct Position {
     /// Its index.
     pub index: u64,
+    /// Its term is at least this.
+    pub min_term: u64,
     /// Its term is at most this.
     pub max_term: u64,
 }
@@ -30,17 +32,22 @@ impl StoredEnd {
         let hard = HardState::decode(&status.hard_state).ok()?;
         let (compacted, compacted_term) = status.compacted;
         // Corruption can hide that an entry was replaced, so the term of the entry itself would not be a certain bound.
-        let committed = Position { index: hard.commit.max(compacted.0), max_term: hard.term.max(compacted_term.0) };
+        let (min_term, max_term) = (compacted_term.0, hard.term.max(compacted_term.0));
+        let committed = Position { index: hard.commit.max(compacted.0), min_term, max_term };
         let last_term = log.term(group, status.last).map(|term| term.0).filter(|term| *term > 0);
-        Some(Self { committed, last: Position { index: status.last.0, max_term: last_term.unwrap_or(hard.term) } })
+        let (min_term, max_term) = last_term.map_or((min_term, max_term), |term| (term, term));
+        Some(Self { committed, last: Position { index: status.last.0, min_term, max_term } })
     }
 }
 
 impl Group {
     /// Whether this log can have the entry. A compacted entry is compared with the recorded term starts.
-    pub(crate) fn may_have(&self, Position { index, max_term }: Position) -> bool {
+    pub(crate) fn may_have(&self, Position { index, min_term, max_term }: Position) -> bool {
+        let term_at = |index| self.raft.raft.raft_log.term(index).ok().filter(|term| *term > 0);
+        // Terms never decrease along a log.
         index <= self.last()
-            && self.raft.raft.raft_log.term(index).unwrap_or(0) <= max_term
+            && term_at(index).is_none_or(|term| term <= max_term)
+            && term_at(index.max(self.compacted())).is_none_or(|term| term >= min_term)
             && self.term_starts().iter().all(|start| start.index.0 > index || start.term.0 <= max_term)
     }
 }

@@ -15,15 +15,23 @@ use crate::groups::Groups;
 pub(super) const DIVERGED_FLAG: u32 = 1 << 30;
 /// Marks a group whose leader lacks the member's last entry.
 pub(super) const SUPERSEDED_FLAG: u32 = 1 << 29;
-/// The numbers in the record of one group: the group, and the index and term of two positions.
-const RECORD_NUMBERS: usize = 5;
+/// The numbers in the record of one group: the group, and the three fields of two positions.
+const RECORD_NUMBERS: usize = 7;
 
 /// The ends of a stopped node's logs.
 pub type LogEnds = BTreeMap<GroupId, StoredEnd>;
 
 pub(super) fn encode(ends: &LogEnds) -> impl Iterator<Item = u8> {
     let record = |(group, StoredEnd { committed, last }): (&GroupId, &StoredEnd)| -> [u64; RECORD_NUMBERS] {
-        [group.0.into(), committed.index, committed.max_term, last.index, last.max_term]
+        [
+            group.0.into(),
+            committed.index,
+            committed.min_term,
+            committed.max_term,
+            last.index,
+            last.min_term,
+            last.max_term,
+        ]
     };
     ends.iter().flat_map(record).flat_map(u64::to_le_bytes)
 }
@@ -31,9 +39,9 @@ pub(super) fn encode(ends: &LogEnds) -> impl Iterator<Item = u8> {
 pub(super) fn decode(bytes: &[u8]) -> LogEnds {
     let max_numbers = RECORD_NUMBERS * (1 + ShardId::MAX_COUNT as usize);
     let numbers: Vec<u64> = bytes.as_chunks().0.iter().take(max_numbers).copied().map(u64::from_le_bytes).collect();
-    let record = |&[group, index, max_term, last, last_term]: &[u64; RECORD_NUMBERS]| {
-        let end =
-            StoredEnd { committed: Position { index, max_term }, last: Position { index: last, max_term: last_term } };
+    let record = |&[group, index, min_term, max_term, last, last_min, last_max]: &[u64; RECORD_NUMBERS]| {
+        let last = Position { index: last, min_term: last_min, max_term: last_max };
+        let end = StoredEnd { committed: Position { index, min_term, max_term }, last };
         Some((GroupId(u32::try_from(group).ok()?), end))
     };
     numbers.as_chunks().0.iter().filter_map(record).collect()

@@ -5,7 +5,7 @@
 //!
 //! | Message | Contents, little-endian |
 //! |---|---|
-//! | Request | The byte 3 and the member ID (u64). A repair adds its cluster ID (16 bytes), and for each group its number, and the index and highest possible term of its last committed and its last entry (u64 each). |
+//! | Request | The byte 3 and the member ID (u64). A repair adds its cluster ID (16 bytes), and for each group its number, and the index and the lowest and highest possible term of its last committed and its last entry (u64 each). |
 //! | Response | The byte 3, 1 if the member belongs to the cluster (u8), the groups (u32 each) that do not need it, the [marked](super::log_comparison) groups that lack its entries, and 2^31 plus the number of shards (u32) |
 //!
 //! A group does not need the member if the responder leads it and a majority without the member has all its committed entries, or if the
