@@ -185,15 +185,15 @@ impl Admin {
     /// Removes a member from the cluster.
     ///
     /// # Errors
-    /// The only remaining voter has a clock that is ahead, or the metadata cannot be changed.
+    /// A node whose clock is ahead could become the only voter, or the metadata cannot be changed.
     pub async fn forget(&mut self, member: MemberId) -> Result<Applied, AdminError> {
         let peers = self.node.peers();
         let mut voters = peers.members();
         voters.retain(|it| !peers.is_standby(*it));
-        if let [one, other] = voters[..]
-            && let Some(remaining) = [(one, other), (other, one)].into_iter().find(|it| it.0 == member).map(|it| it.1)
-            && let Some(lead) = self.node.time().clock_lead(remaining)
-        {
+        // Several nodes can leave at once, so a node that removes itself cannot know how many will remain.
+        let may_leave_one = voters.contains(&member) && (voters.len() == 2 || member == peers.me());
+        let mut others = voters.into_iter().filter(|it| may_leave_one && *it != member);
+        if let Some((remaining, lead)) = others.find_map(|it| Some((it, self.node.time().clock_lead(it)?))) {
             return Err(AdminError::Refused(format!(
                 "the clock of node {} is {} seconds ahead of the cluster time, so nothing was changed. As the only node, it would expire \
                  messages early. Synchronize the clocks first",

@@ -333,13 +333,13 @@ fn start_with_outlier(clock: &FakeClock) -> Cluster {
 fn a_reset_does_not_leave_a_node_with_a_clock_ahead_alone() {
     let Some(clock) = FakeClock::new() else { return };
     let cluster = start_with_outlier(&clock);
-    for (number, command) in [(2, "stop_app"), (2, "reset"), (1, "stop_app")] {
-        cluster.node(number).ctl_ok(&[command]);
-    }
-    let (_, error) = cluster.node(1).ctl_fails(&["reset"]);
+    cluster.node(2).ctl_ok(&["stop_app"]);
+    let (_, error) = cluster.node(2).ctl_fails(&["reset"]);
     assert!(error.contains("the clock of node a is 86"), "{error}");
     clock.set_error(0);
-    cluster.node(1).ctl_ok(&["reset"]);
+    for (number, command) in [(2, "reset"), (1, "stop_app"), (1, "reset")] {
+        cluster.node(number).ctl_ok(&[command]);
+    }
     check(cluster.node(0));
 }
 
