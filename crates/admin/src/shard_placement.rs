@@ -201,14 +201,32 @@ impl Admin {
         Ok(nodes)
     }
 
+    /// Names the frozen disks without which one of these groups has no majority, as in "the frozen disk of node a".
+    pub(crate) fn blocking_frozen_disks(&self, groups: impl IntoIterator<Item = storage::GroupId>) -> Option<String> {
+        let membership = self.node.membership();
+        let blocked = groups.into_iter().filter(|group| membership.needs_frozen_disk(*group));
+        let blocked: Vec<_> = blocked.map(|group| membership.configuration(group)).collect();
+        let mut frozen = self.node.peers().frozen_nodes();
+        frozen.retain(|node| blocked.iter().any(|it| it.voters.contains(node) || it.outgoing.contains(node)));
+        let names: Vec<_> = frozen.into_iter().map(|node| self.name_of(node)).collect();
+        match names.as_slice() {
+            [] => None,
+            [name] => Some(format!("the frozen disk of node {name}")),
+            _ => Some(format!("the frozen disks of nodes {}", names.join(", "))),
+        }
+    }
+
     /// Why none of these shards can move without an operator, and the remedy.
     fn obstacle_to_moves(&self, shards: &[ShardId]) -> Option<String> {
         let membership = self.node.membership();
         let (available, lost): (Vec<ShardId>, Vec<ShardId>) =
             shards.iter().copied().partition(|shard| membership.has_writable_quorum(shard_group(*shard)));
         if available.is_empty() {
-            return lost.first().map(|shard| {
-                format!("shard {shard} has no majority. Start the nodes that are down, and repair any frozen disk")
+            return lost.first().map(|shard| match self.blocking_frozen_disks([shard_group(*shard)]) {
+                Some(disks) => format!(
+                    "shard {shard} has no majority without {disks}. Start the nodes that are down, or repair the frozen disks"
+                ),
+                None => format!("shard {shard} has no majority. Start the nodes that are down"),
             });
         }
         let (map, unresponsive) = (membership.shard_map(), self.node.peers().unresponsive_nodes());

@@ -492,6 +492,12 @@ fn a_shard_with_a_frozen_and_a_stopped_voter_is_reported_and_gets_no_new_queues(
         client.publish("", &name, "first");
     }
     client.all_confirmed(1..=QUEUES as u64);
+    let [frozen, stopped] = [0, 1].map(|voter| ["a", "b", "c", "d", "e"][voters[voter]]);
+    let cause = format!("has no majority without the frozen disk of node {frozen}");
+    // The command names this cause only after all other shards have moved.
+    eventually_within(FROZEN_TIMEOUT, "only the blocked shards remain", || {
+        node.ctl_fails(&["shrink", stopped, "--timeout", "30"]).1.contains(&cause)
+    });
     std::fs::remove_file(&file).expect("the file exists");
     eventually("the queue has a majority again", || !is_in_minority());
 }

@@ -22,7 +22,7 @@ const WEIGHT_UNITS: u128 = 1 << 30;
 /// The last known state of a shard.
 #[derive(Clone, Debug, Default)]
 pub struct ShardReport {
-    /// The epoch of its last known leader. `None` if no leader is known.
+    /// The epoch of its last known leader. `None` if no leader is known, or if its majority needs a frozen disk.
     pub epoch: Option<u64>,
     /// Its committed configuration.
     pub configuration: Configuration,

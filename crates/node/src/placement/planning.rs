@@ -91,11 +91,13 @@ fn plan_inputs(rules: &Rules, factor: usize, eligible: &[MemberId]) -> Value {
 
 /// Until its leader has announced a shard, the report comes from the local replica and starts no move.
 fn report(shards: &Shards, shard: ShardId) -> ShardReport {
-    let (groups, has_leader) = (shards.groups(), shards.groups().leader(shard).is_some());
+    let groups = shards.groups();
+    // A shard that needs a frozen disk can keep its leader. Its move would occupy a slot of the receiver, and never commit.
+    let can_commit = groups.leader(shard).is_some() && !shards.membership().needs_frozen_disk(shard_group(shard));
     if let Some(announced) = shards.table().announcement(shard) {
         let status = &announced.status;
         return ShardReport {
-            epoch: has_leader.then(|| cluster::epoch_of(status.term)),
+            epoch: can_commit.then(|| cluster::epoch_of(status.term)),
             configuration: status.configuration.clone(),
             lagging: status.lagging.clone(),
             queues: status.queues,

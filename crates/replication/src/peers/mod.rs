@@ -45,7 +45,8 @@ const SHORT_PAUSE: Duration = Duration::from_millis(200);
 const RESUME_PERIOD: Duration = Duration::from_secs(1);
 /// A node counts as unresponsive after this time without a link. A reset connection or a quick restart is shorter.
 const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(10);
-/// A disk counts as frozen when its alarm has lasted this long. A slow disk clears the alarm with each sync that it completes.
+/// A disk counts as frozen when its alarm has lasted this long. Syncs overlap, so a very slow disk can keep its alarm although it
+/// completes some of them.
 const FROZEN_AFTER: Duration = Duration::from_secs(5);
 
 /// A node that has connected since this node started. It need not be a member.
