@@ -117,8 +117,15 @@ impl Admin {
             ));
         }
         responses.push((me, self.own_replica_end(shard)));
+        // A node with a frozen disk still answers heartbeats, and its disk can resume at any time.
+        let frozen_refusal = self.blocking_frozen_disks([shard_group(shard)]).map(|disks| {
+            format!(
+                "it has no majority without {disks}. Start the nodes that are down, or repair the frozen disks. If neither is \
+                 possible, first stop each node with a frozen disk, and then repeat this command"
+            )
+        });
         if responses.iter().any(|(_, response)| response["has_leader"] == true) {
-            return Err("it has a leader, so it needs no recovery".to_owned());
+            return Err(frozen_refusal.unwrap_or_else(|| "it has a leader, so it needs no recovery".to_owned()));
         }
         let end = |(member, mut response): (MemberId, Value)| {
             Some((member, serde_json::from_value(response["end"].take()).ok()?))
@@ -150,7 +157,8 @@ impl Admin {
                 || record.replicas.iter().filter(is_running).count() * 2 > record.replicas.len()
         });
         if has_majority && may_elect {
-            return Err("a majority of its voters is running, so it needs no recovery".to_owned());
+            return Err(frozen_refusal
+                .unwrap_or_else(|| "a majority of its voters is running, so it needs no recovery".to_owned()));
         }
         let Some((member, end)) = best.filter(|(member, _)| leaving.contains(member)) else { return Ok(best.cloned()) };
         let is_equivalent = |(other, its): &&(MemberId, ReplicaEnd)| {

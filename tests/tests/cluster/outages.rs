@@ -231,7 +231,7 @@ fn a_snapshot_for_a_frozen_disk_does_not_keep_the_leader_from_freeing_space() {
 
 #[test]
 fn a_reset_does_not_leave_a_majority_that_needs_a_frozen_disk() {
-    let Some((cluster, _directory, hanging)) = with_bad_disk("PF_HANG_SYNC") else { return };
+    let Some((mut cluster, _directory, hanging)) = with_bad_disk("PF_HANG_SYNC") else { return };
     let mut client = Wire::open(cluster.node(1));
     client.call(queue_declare("q").with(|m| m.durable = true));
     cluster.is_whole();
@@ -245,6 +245,11 @@ fn a_reset_does_not_leave_a_majority_that_needs_a_frozen_disk() {
     assert!(refusal.contains("nothing was changed"), "{refusal}");
     leaving.ctl_ok(&["start_app"]);
     publish_to(&mut Wire::open(cluster.node(1)), &["q"], 1);
+    cluster.kill(2);
+    eventually("the outage is reported, and no removal is recommended", || {
+        let problems = String::from_utf8_lossy(&cluster.node(1).ctl(&["problems"]).stdout).into_owned();
+        problems.contains("a majority needs the frozen disk of node a") && !problems.contains("forget_cluster_node")
+    });
     fs::remove_file(&hanging).expect("the test's own file");
 }
 

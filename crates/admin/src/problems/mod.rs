@@ -14,7 +14,7 @@ mod restores;
 mod shards;
 mod storage_limits;
 
-use durable::METADATA;
+use durable::{METADATA, shard_group};
 use replication::CLOCK_TOLERANCE_MS;
 use runtime::clock;
 use serde_json::{Value, json};
@@ -187,7 +187,11 @@ impl Admin {
     /// The problems that this node observes in the cluster.
     async fn problems_of_cluster(&mut self) -> Vec<Problem> {
         let progress = self.settled_progress().await;
-        let (nodes, has_quorum) = (self.node.membership().nodes(), self.has_quorum());
+        let nodes = self.node.membership().nodes();
+        let groups = self.node.shards().table().shard_ids().map(shard_group).chain([METADATA]);
+        // On a single node, `frozen_disk` describes the outage.
+        let frozen_disks = self.blocking_frozen_disks(groups).filter(|_| nodes.len() > 1);
+        let has_quorum = self.has_quorum() && frozen_disks.is_none();
         let mut problems = self.problems_of_restores();
         problems.extend(self.problems_of_backups());
         problems.extend(self.problems_of_storage_limits());
@@ -224,7 +228,7 @@ impl Admin {
             let running = nodes.iter().filter(|node| node.is_running).count();
             let next_step = match has_quorum {
                 true => "Wait for the leader election. If it does not complete, check the nodes' disks and network",
-                false if self.is_partial() && self.node.membership().has_quorum(METADATA) => {
+                false if self.is_partial() && self.node.membership().has_writable_quorum(METADATA) => {
                     "Start the nodes that are down, or repair the network. If they are permanently lost, run recover_shard for each \
                      unavailable shard"
                 }
@@ -233,19 +237,28 @@ impl Admin {
                      warrenmq recover"
                 }
             };
+            let (frozen_cause, frozen_remedy) = match &frozen_disks {
+                Some(disks) => (
+                    format!(", but a majority needs {disks}"),
+                    ". Repairing the frozen disks can also restore the majority. Before a recovery, stop each node with a frozen disk",
+                ),
+                None => (String::new(), ""),
+            };
             problems.push(Problem {
                 kind: "quorum_lost",
                 severity: Severity::Critical,
                 object: ("cluster", None, self.node.cluster_name()),
                 title: match self.unavailable_queue_count() {
                     0 if !has_metadata_leader => "The cluster's metadata has no leader".to_owned(),
+                    0 if frozen_disks.is_some() => "A frozen disk blocks the majority".to_owned(),
+                    count if frozen_disks.is_some() => format!("{count} queues have no majority"),
                     count => format!("{count} queues have no leader"),
                 },
                 cause: format!(
-                    "This node can reach {running} of {} nodes. A queue needs a majority to accept or deliver messages. Its messages are not lost",
+                    "This node can reach {running} of {} nodes{frozen_cause}. A queue needs a majority to accept or deliver messages. Its messages are not lost",
                     nodes.len()
                 ),
-                next_step: next_step.to_owned(),
+                next_step: format!("{next_step}{frozen_remedy}"),
                 since_ms: None,
                 weight: 0,
             });

@@ -56,6 +56,7 @@ impl Admin {
                     "Start those nodes. If some have started on empty directories, restart one at a time with its previous data"
                 }
             };
+            let first_step = if is_frozen { ", first stop each node with a frozen disk, and then run" } else { "" };
             let voters =
                 self.node.groups().configuration(shard).map_or_else(String::new, |_| format!(" ({})", names()));
             let (count, queues) = self.queues_in_shard(shard, MAX_NAMED_QUEUES);
@@ -64,7 +65,9 @@ impl Admin {
                 Severity::Critical,
                 format!("Shard {shard} has lost its majority, and {count} queues are unavailable"),
                 format!("Most of its voters{voters} {state}. {queues}"),
-                format!("{remedy}. If they are permanently lost: rabbitmq-queues recover_shard {shard} --accept-loss"),
+                format!(
+                    "{remedy}. If they are permanently lost{first_step}: rabbitmq-queues recover_shard {shard} --accept-loss"
+                ),
             ));
         }
         let wanted =
