@@ -214,6 +214,17 @@ impl TolerantReader {
         Ok(self.bad_block().is_some())
     }
 
+    /// The smallest size from `size` on to which the file can be truncated. A truncation within a block reads that block, and
+    /// fails if it is bad.
+    ///
+    /// # Errors
+    /// Any error that is not a [read error](is_read_error).
+    pub fn truncatable_size(&self, size: u64) -> io::Result<u64> {
+        let last = size.saturating_sub(1);
+        self.read_at(&mut [0; 1], last)?;
+        Ok(if self.bad_block_in(last..size).is_some() { size.next_multiple_of(BLOCK) } else { size })
+    }
+
     /// The error for the first bad block that a read has met.
     pub fn bad_block(&self) -> Option<StorageError> {
         self.bad_block_in(0..u64::MAX)

@@ -129,7 +129,7 @@ impl SimFs {
         self.disk.lock().faults.push((fault, calls));
     }
 
-    /// Makes all reads of the block at an offset fail with EIO, even after the block is overwritten.
+    /// Makes all reads of the block at an offset fail with EIO, even after the block is overwritten. A truncation within it fails too.
     ///
     /// # Panics
     /// If the file does not exist.
@@ -562,6 +562,11 @@ impl File for SimFile {
     fn truncate(&self, size: u64) -> io::Result<()> {
         self.with(|disk| {
             disk.spend_power()?;
+            // A file system reads the last block to zero its remainder.
+            let remainder = size % u64::from(BLOCK_BYTES);
+            if remainder > 0 && disk.bad_blocks.contains(&(self.inode, size - remainder)) {
+                return Err(rustix::io::Errno::IO.into());
+            }
             disk.files.get_mut(&self.inode).expect("checked").truncate(size as usize);
             disk.has_power()
         })

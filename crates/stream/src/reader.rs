@@ -140,6 +140,8 @@ impl ReaderFile {
 }
 
 struct Place {
+    /// The first offset of the next segment, if one existed when this one was opened. The file can contain discarded chunks after it.
+    end_offset: Option<u64>,
     segment: Segment,
     file: Arc<ReaderFile>,
     position: u64,
@@ -366,7 +368,7 @@ impl Reader {
     fn find_place(&mut self) -> Result<bool, ReadError> {
         loop {
             let now = Instant::now();
-            let segment = {
+            let (segment, end_offset) = {
                 let view = self.stream.view.lock();
                 if view.is_deleted || view.is_closed {
                     return Err(ReadError::Deleted);
@@ -374,7 +376,8 @@ impl Reader {
                 let Some(segment) = next_segment(&view, self.place.as_ref(), self.next_offset) else {
                     return Ok(false);
                 };
-                segment.clone()
+                let following = view.segments.partition_point(|other| other.name <= segment.name);
+                (segment.clone(), view.segments.get(following).map(Segment::first_offset))
             };
             if let Some(place) = self.place.as_mut().filter(|place| place.segment.name == segment.name) {
                 place.segment = segment;
@@ -410,7 +413,7 @@ impl Reader {
             let is_at_end = position >= segment.bytes;
             let file = Arc::new(ReaderFile(Mutex::new(Some(Arc::new(file)))));
             self.stream.view.lock().add_reader_file(&file)?;
-            self.place = Some(Place { segment, file, position, refreshed_at: now, written_after: None });
+            self.place = Some(Place { end_offset, segment, file, position, refreshed_at: now, written_after: None });
             if !is_at_end {
                 return Ok(true);
             }
@@ -420,6 +423,10 @@ impl Reader {
     /// The chunk at this place. `None`: it is passed over.
     fn look(&mut self) -> Result<Option<ChunkRef>, ReadError> {
         let place = self.place.as_mut().expect("the segment was located earlier");
+        if place.end_offset.is_some_and(|end| self.next_offset >= end) {
+            place.position = place.segment.bytes;
+            return Ok(None);
+        }
         let segment_file = place.file.get().ok_or(ReadError::Deleted)?;
         let (position, left) = (place.position, place.segment.bytes - place.position);
         let head_bytes = usize::try_from(left).map_or(MAX_HEAD_BYTES, |left| left.min(MAX_HEAD_BYTES));

@@ -168,11 +168,12 @@ impl Stream {
     /// The segment cannot be read.
     pub fn intact_chunks(&self, mut offset: u64) -> io::Result<Vec<u8>> {
         let mut chunks = Vec::new();
-        let Some(Extent { segment, .. }) = self.extent_of(offset) else { return Ok(chunks) };
+        let Some(Extent { segment, end_offset, .. }) = self.extent_of(offset) else { return Ok(chunks) };
         let file = self.files.read_segment(&segment)?;
         let mut position = segment::find_offset(&self.files, &segment, &file, offset)?.position;
         let mut scanner = Scanner::new(&file, segment.bytes);
         while chunks.len() < FETCH_BYTES
+            && offset < end_offset
             && let Some((header, chunk)) = scanner.chunk(position)?
             && header.first_offset == offset
             && header.matches(chunk)

@@ -188,9 +188,12 @@ impl Stream {
         // A truncation or an append makes the file system read the last block, and fails if that block is bad.
         reader.read_at(&mut [0; 1], cut.end - 1)?;
         let ends_in_bad_block = tail != Tail::Keep && reader.bad_block_in(cut.end - 1..cut.end).is_some();
+        let mut file_bytes = cut.end;
         if let Some(error) = reader.bad_block().filter(|_| cut.next_offset != next_offset || ends_in_bad_block) {
             if tail == Tail::TruncateAtKnownEnd {
                 (cut.end, cut.last_written, cut.has_unreadable_end) = (last.bytes, None, true);
+                // The rest of a bad block stays in the file. Readers leave a segment at the first offset of the next one.
+                file_bytes = reader.truncatable_size(cut.end)?;
             } else if self.repairs.may_discard_bad_blocks.load(Ordering::Relaxed) {
                 file = Replacement::begin(files, last.name, reader, cut.end)?.finish()?;
             } else {
@@ -202,8 +205,8 @@ impl Stream {
             return Ok(cut);
         }
         // A failed write can leave bytes after `last.bytes`.
-        if file.size()? > cut.end {
-            file.truncate(cut.end)?;
+        if file.size()? > file_bytes {
+            file.truncate(file_bytes)?;
         }
         index.truncate(cut.places * PLACE_BYTES as u64)?;
         Ok(cut)

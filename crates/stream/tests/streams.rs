@@ -721,11 +721,13 @@ fn a_catch_up_keeps_the_chunks_in_bad_blocks() {
     // The last block contains the header of the small chunk, and only the end of the large one.
     for (messages, is_committed) in [(10, true), (1000, true), (10, false)] {
         let (fs, source) = (SimFs::new(1), replica(&SimFs::new(2), 1 << 20).of(7));
-        append(&source, messages, 6);
+        // Some of the discarded chunks stay in the bad block, and readers must ignore them after the restart.
+        let count = if is_committed { 1 } else { 30 };
+        (0..count).for_each(|_| append(&source, messages, 6));
         let streams = replica(&fs, 1 << 20);
         let stream = streams.of(7);
         let chunks = source.intact_chunks(600).expect("the disk works");
-        assert!(stream.stage(&chunks, false, 600 + messages).expect("there is space"));
+        assert!(stream.stage(&chunks, false, 600 + count * messages).expect("there is space"));
         let kept = if is_committed { &source } else { &stream };
         let (state, bytes) = (kept.state(), kept.status().bytes);
         for position in [0, bytes - 1] {
