@@ -282,9 +282,17 @@ impl Stream {
             (at.position, at.offset) = (place.position, place.first_offset);
         }
         let mut scanner = Scanner::new(&file, segment.bytes);
-        while let Some((header, chunk)) = scanner.chunk(at.position)?
-            && header.first_offset == at.offset
-        {
+        loop {
+            let Some((header, chunk)) = scanner.chunk(at.position)? else {
+                // An earlier chunk that no replica can supply must not prevent the repair of this one.
+                let next = segment::place_after(&self.files, &segment, &file, at.position, at.offset)?;
+                let Some(next) = next.filter(|next| next.first_offset <= offset) else { break };
+                (at.position, at.offset) = (next.position, next.first_offset);
+                continue;
+            };
+            if header.first_offset != at.offset {
+                break;
+            }
             if header.next_offset() > offset {
                 if header.matches(chunk) {
                     return Ok(None);

@@ -702,6 +702,16 @@ fn a_segment_with_a_bad_block_is_replaced_and_repaired() {
 }
 
 #[test]
+fn a_lost_header_does_not_prevent_the_repair_of_later_chunks() {
+    let disks = [1, 2].map(SimFs::new);
+    let [streams, source] = disks.each_ref().map(|fs| replica(fs, 1 << 20));
+    // No replica has the header of the first chunk.
+    disks.iter().for_each(|fs| flip(fs, &segment_paths(fs)[0], 30));
+    corrupt(&disks[0], 305);
+    assert!(read_with_repairs(&streams, &source).into_iter().eq(10..600));
+}
+
+#[test]
 fn a_stream_is_not_continued_in_a_bad_block() {
     let (fs, source) = (SimFs::new(1), replica(&SimFs::new(2), 1 << 20));
     let stream = replica(&fs, 1 << 20).of(7);
