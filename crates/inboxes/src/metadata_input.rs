@@ -73,7 +73,10 @@ pub enum ExchangeStateSync {
     /// The bytes at this offset of an encoded batch of states. The sender waits for the acknowledgement before its next piece.
     Piece { number: u64, offset: usize, is_last: bool, bytes: bytes::Bytes },
     /// Acknowledges the piece with this number.
-    Ack { number: u64 },
+    ///
+    /// A `resync_index` other than 0 means that the receiver has ignored state. It requests a resync for the time when the sender has applied
+    /// that metadata index.
+    Ack { number: u64, resync_index: u64 },
     /// Ends the response to a request.
     Done,
 }

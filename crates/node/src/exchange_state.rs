@@ -6,10 +6,13 @@
 //! Only one unacknowledged piece is in flight per link. That bounds the delay of other messages, including the time in socket buffers.
 //!
 //! A node requests a resync whenever it may have missed entries. The state survives as long as one node runs.
+//!
+//! State names its exchange, and a name can be reused. A node therefore ignores state that the sender may have read before the exchange
+//! was declared. The sender repeats the state when it has applied the declaration.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -42,6 +45,8 @@ pub(crate) struct ExchangeStateTransfer {
     responses: Semaphore,
     /// This node has requested the state at startup. From then on, it requests a resync after each event that can leave a gap.
     has_fetched: AtomicBool,
+    /// The index of the last loaded metadata snapshot. It is the upper bound for the declarations of the exchanges in that snapshot.
+    snapshot_index: AtomicU64,
     sessions: Mutex<BTreeMap<MemberId, Session>>,
 }
 
@@ -50,8 +55,15 @@ pub(crate) struct ExchangeStateTransfer {
 struct Session {
     link: ExchangeLink,
     pieces: mpsc::Sender<Piece>,
-    /// The number of the last piece that the peer has acknowledged.
-    acknowledged: Arc<watch::Sender<u64>>,
+    /// The peer's last acknowledgement.
+    acknowledged: Arc<watch::Sender<Ack>>,
+}
+
+/// See [`ExchangeStateSync::Ack`].
+#[derive(Clone, Copy, Debug, Default)]
+struct Ack {
+    number: u64,
+    resync_index: u64,
 }
 
 /// See [`ExchangeStateSync::Piece`].
@@ -65,7 +77,17 @@ struct Piece {
 
 impl ExchangeStateTransfer {
     pub(crate) fn new() -> Self {
-        Self { responses: Semaphore::new(0), has_fetched: AtomicBool::new(false), sessions: Mutex::default() }
+        Self {
+            responses: Semaphore::new(0),
+            has_fetched: AtomicBool::new(false),
+            snapshot_index: AtomicU64::new(0),
+            sessions: Mutex::default(),
+        }
+    }
+
+    /// Records the index of a metadata snapshot. Call it before state can be merged into the snapshot's exchanges.
+    pub(crate) fn set_snapshot_index(&self, index: u64) {
+        self.snapshot_index.store(index, Ordering::SeqCst);
     }
 
     /// Requests the state from all connected nodes, and waits for their responses.
@@ -104,14 +126,17 @@ impl ExchangeStateTransfer {
     /// Handles a message from another node.
     pub(crate) fn receive(self: &Arc<Self>, from: MemberId, message: ExchangeStateSync, shards: &Arc<Shards>) {
         match (message, self.session(from, shards)) {
-            (ExchangeStateSync::State { vhost, state }, _) => merge(shards, &vhost, &state),
+            // Earlier releases send no metadata index.
+            (ExchangeStateSync::State { vhost, state }, _) => _ = self.merge(shards, &vhost, &state, u64::MAX),
             (ExchangeStateSync::Done, _) => self.responses.add_permits(1),
             (_, None) => {}
             (ExchangeStateSync::Request, Some(session)) => session.link.schedule_resync(),
             (ExchangeStateSync::Piece { number, offset, is_last, bytes }, Some(session)) => {
                 let _ = session.pieces.try_send(Piece { number, offset, is_last, bytes });
             }
-            (ExchangeStateSync::Ack { number }, Some(session)) => _ = session.acknowledged.send_replace(number),
+            (ExchangeStateSync::Ack { number, resync_index }, Some(session)) => {
+                session.acknowledged.send_replace(Ack { number, resync_index });
+            }
         }
     }
 
@@ -122,17 +147,19 @@ impl ExchangeStateTransfer {
         if let Some(session) = sessions.get(&member).filter(|session| session.link.is_same(&link)) {
             return Some(session.clone());
         }
-        let ((pieces, incoming), (acknowledged, acks)) = (mpsc::channel(MAX_QUEUED_PIECES), watch::channel(0));
+        let ((pieces, incoming), (acknowledged, acks)) =
+            (mpsc::channel(MAX_QUEUED_PIECES), watch::channel(Ack::default()));
         let session = Session { link: link.clone(), pieces, acknowledged: Arc::new(acknowledged) };
         sessions.insert(member, session.clone());
         drop(sessions);
         let (transfer, shards) = (Arc::clone(self), Arc::clone(shards));
         runtime::abort_on_panic::spawn(async move {
-            let sender = Sender { member, link: &link, shards: &shards, acks, piece_bytes: MIN_PIECE_BYTES };
+            let sender =
+                Sender { member, link: &link, shards: &shards, acks, piece_bytes: MIN_PIECE_BYTES, resync_index: None };
             tokio::select! {
                 biased;
                 () = link.closed() => {}
-                () = receive_pieces(&link, &shards, incoming) => {}
+                () = transfer.receive_pieces(&link, &shards, incoming) => {}
                 () = sender.run() => {}
             }
             transfer.sessions.lock().retain(|_, session| !session.link.is_same(&link));
@@ -143,41 +170,51 @@ impl ExchangeStateTransfer {
         });
         Some(session)
     }
-}
 
-fn merge(shards: &Shards, vhost: &str, state: &ExchangeState) {
-    if let Some(vhost) = shards.directory().vhost(vhost) {
-        vhost.read().learn(state, |bytes| shards.memory().hold(bytes));
-    }
-}
-
-/// Reassembles and merges the batches of one link.
-async fn receive_pieces(link: &ExchangeLink, shards: &Shards, mut pieces: mpsc::Receiver<Piece>) {
-    let mut buffer = Vec::new();
-    while let Some(Piece { number, offset, is_last, bytes }) = pieces.recv().await {
-        // Pieces of the previous link can precede the first batch.
-        if offset != buffer.len() || offset > cluster::wire::MAX_MESSAGE_BYTES {
-            buffer.clear();
+    /// Merges state that the sender read after it had applied `index_before_read`. If the exchange may have been declared later, ignores
+    /// the state and returns the index that the sender must apply first.
+    fn merge(&self, shards: &Shards, vhost: &str, state: &ExchangeState, index_before_read: u64) -> Option<u64> {
+        let vhost = shards.directory().vhost(vhost)?;
+        let topology = vhost.read();
+        let declared_index = topology.find_exchange(&state.exchange)?.declared_index;
+        let required_index = declared_index.max(self.snapshot_index.load(Ordering::SeqCst));
+        if index_before_read < required_index {
+            return Some(required_index);
         }
-        if offset == buffer.len() {
-            buffer.extend_from_slice(&bytes);
-            if is_last {
-                merge_batch(shards, Bytes::from(std::mem::take(&mut buffer))).await;
+        topology.learn(state, |bytes| shards.memory().hold(bytes));
+        None
+    }
+
+    /// Reassembles and merges the batches of one link.
+    async fn receive_pieces(&self, link: &ExchangeLink, shards: &Shards, mut pieces: mpsc::Receiver<Piece>) {
+        let mut buffer = Vec::new();
+        while let Some(Piece { number, offset, is_last, bytes }) = pieces.recv().await {
+            // Pieces of the previous link can precede the first batch.
+            if offset != buffer.len() || offset > cluster::wire::MAX_MESSAGE_BYTES {
+                buffer.clear();
             }
+            let mut resync_index = None;
+            if offset == buffer.len() {
+                buffer.extend_from_slice(&bytes);
+                if is_last {
+                    resync_index = self.merge_batch(shards, Bytes::from(std::mem::take(&mut buffer))).await;
+                }
+            }
+            link.send(ExchangeStateSync::Ack { number, resync_index: resync_index.unwrap_or(0) });
         }
-        link.send(ExchangeStateSync::Ack { number });
     }
-}
 
-async fn merge_batch(shards: &Shards, bytes: Bytes) {
-    let Some(batch) = ExchangeStateBatch::decode(&bytes) else {
-        tracing::error!("cannot decode the exchange state from another node; ignoring it");
-        return;
-    };
-    while shards.directory().metadata_applied() < batch.metadata_index {
-        sleep(POLL_INTERVAL).await;
+    /// Returns the highest result of [`Self::merge`].
+    async fn merge_batch(&self, shards: &Shards, bytes: Bytes) -> Option<u64> {
+        let Some(batch) = ExchangeStateBatch::decode(&bytes) else {
+            tracing::error!("cannot decode the exchange state from another node; ignoring it");
+            return None;
+        };
+        while shards.directory().metadata_applied() < batch.metadata_index {
+            sleep(POLL_INTERVAL).await;
+        }
+        batch.states.iter().filter_map(|(vhost, state)| self.merge(shards, vhost, state, batch.index_before_read)).max()
     }
-    batch.states.iter().for_each(|(vhost, state)| merge(shards, vhost, state));
 }
 
 /// The entries of one exchange that remain to be sent.
@@ -192,15 +229,21 @@ struct Sender<'a> {
     member: MemberId,
     link: &'a ExchangeLink,
     shards: &'a Shards,
-    acks: watch::Receiver<u64>,
+    acks: watch::Receiver<Ack>,
     /// The current size limit of a piece.
     piece_bytes: usize,
+    /// The peer has ignored state, and needs a resync when this node has applied this metadata index.
+    resync_index: Option<u64>,
 }
 
 impl Sender<'_> {
     async fn run(mut self) {
         let (mut updates, mut resync) = (VecDeque::new(), None);
         loop {
+            let index_before_read = self.shards.directory().metadata_applied();
+            if self.resync_index.take_if(|index| *index <= index_before_read).is_some() {
+                self.link.schedule_resync();
+            }
             if updates.is_empty() {
                 self.link.take_changes(|vhost, exchange, times| {
                     let cursor = StateCursor { times, is_resync: false };
@@ -211,11 +254,15 @@ impl Sender<'_> {
                 resync = Some(self.all_exchanges());
             }
             if updates.is_empty() && resync.is_none() {
-                self.link.changed().await;
+                if self.resync_index.is_some() {
+                    let _ = timeout(POLL_INTERVAL, self.link.changed()).await;
+                } else {
+                    self.link.changed().await;
+                }
                 continue;
             }
             // Updates and a resync share each batch, so neither starves the other.
-            let mut batch = ExchangeStateBatch::default();
+            let mut batch = ExchangeStateBatch { index_before_read, ..ExchangeStateBatch::default() };
             self.read(&mut updates, &mut batch);
             if let Some(pending) = &mut resync {
                 self.read(pending, &mut batch);
@@ -272,9 +319,10 @@ impl Sender<'_> {
             self.link.send(ExchangeStateSync::Piece { number, offset, is_last: rest.is_empty(), bytes });
             offset += length;
             // It fails only after the link has been replaced, which also ends this task.
-            let is_replaced = self.acks.wait_for(|acknowledged| *acknowledged == number).await.is_err();
-            if is_replaced {
-                return std::future::pending().await;
+            let ack = self.acks.wait_for(|ack| ack.number == number).await.ok().map(|ack| *ack);
+            let Some(Ack { resync_index, .. }) = ack else { return std::future::pending().await };
+            if resync_index > 0 {
+                self.resync_index = self.resync_index.max(Some(resync_index));
             }
             if sent_at.elapsed() > Duration::from_millis(peers.round_trip_ms()) + TARGET_DELAY {
                 self.piece_bytes = (self.piece_bytes / 2).max(MIN_PIECE_BYTES);

@@ -160,6 +160,7 @@ impl ReplicatedMetadata {
         state: Replicated,
     ) -> Self {
         shards.metadata_restored();
+        exchange_states.set_snapshot_index(state.applied.0);
         let (peers, group) = (Arc::clone(shards.peers()), shards.groups().handle(METADATA));
         let (inbox, saved) = (Arc::clone(shards.metadata().mailbox()), state.applied);
         Self {
@@ -593,6 +594,7 @@ impl ReplicatedMetadata {
             let mut outcomes = Vec::with_capacity(ops.len());
             for &(op, id) in ops {
                 let location_of = |home: &OwnerNode| state::location_of_owner(shards, home, id);
+                topology.set_metadata_index(metadata::index_of(id));
                 outcomes.push(apply_in_cluster(topology, op, id, local_queue(id), &location_of, &mut created));
             }
             outcomes

@@ -68,6 +68,8 @@ pub struct Exchange {
     pub arguments: FieldTable,
     /// The user who declared it, if that is known.
     pub declared_by: Option<Box<str>>,
+    /// The index of the metadata entry that declared it. 0 if it was loaded from a snapshot.
+    pub declared_index: u64,
     /// The policy that counts for it.
     pub policies: Applied,
     /// Where goes what it cannot route, by its arguments or else its policy. The exchange of this name need not exist.
@@ -104,6 +106,7 @@ impl Exchange {
             internal: d.internal,
             arguments: arguments.into(),
             declared_by,
+            declared_index: 0,
             alternate: alternate(d.arguments, &policies),
             policies,
             table: RoutingTable::new(kind, d.arguments),
@@ -300,11 +303,17 @@ impl Topology {
         Ok(Presence::Missing)
     }
 
+    /// Sets the index of the metadata entry that is being applied. New exchanges record it.
+    pub fn set_metadata_index(&mut self, index: u64) {
+        self.metadata_index = index;
+    }
+
     /// Makes an exchange whose declare was checked and found [`Presence::Missing`].
     pub fn create_exchange(&mut self, kind: ExchangeKind, d: &ExchangeDeclare<'_>) {
         debug_assert!(self.find_exchange(d.name).is_none(), "the exchange does not exist");
         let policies = self.policies_for_exchange(d.name);
-        self.exchanges.insert(Exchange::new(d.name, kind, d, policies, self.clock));
+        let exchange = Exchange::new(d.name, kind, d, policies, self.clock);
+        self.exchanges.insert(Exchange { declared_index: self.metadata_index, ..exchange });
         self.note_exchange(d.name);
         self.changed();
     }

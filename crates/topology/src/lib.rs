@@ -146,6 +146,8 @@ mod method {
 pub struct Topology {
     vhost: Box<str>,
     version: u64,
+    /// See [`Topology::set_metadata_index`].
+    metadata_index: u64,
     clock: Clock,
     exchanges: Exchanges,
     queues: Queues,
@@ -177,6 +179,7 @@ impl Topology {
         Self {
             vhost: vhost.into(),
             version: 0,
+            metadata_index: 0,
             clock,
             exchanges: Exchanges::predeclared(clock),
             queues: Queues::default(),

@@ -3,7 +3,9 @@
 use amq_protocol::protocol::{AMQPClass, BasicProperties, basic, confirm};
 use amq_protocol::types::{AMQPValue, FieldTable};
 use warrenmq_tests::cluster::Cluster;
-use warrenmq_tests::methods::{exchange_declare, publish, queue_bind, queue_declare, queue_delete, table, text};
+use warrenmq_tests::methods::{
+    exchange_declare, exchange_delete, publish, queue_bind, queue_declare, queue_delete, table, text,
+};
 use warrenmq_tests::wire::Payload;
 use warrenmq_tests::{Wire, With, eventually};
 
@@ -184,6 +186,40 @@ fn what_an_exchange_remembers_is_known_to_the_nodes_that_stay_and_to_those_that_
     cluster.start_missing();
     assert!(!(0..KEYS).any(|key| Keys::open(&cluster, 0).passes(key)));
     has_history(&cluster, 0, "later");
+}
+
+#[test]
+fn a_recreated_exchange_does_not_inherit_keys_from_a_partitioned_node() {
+    let (cluster, links) = Cluster::start_with_proxies("", |_| {});
+    cluster.is_whole();
+    let declare = |wire: &mut Wire| {
+        let size = table([("x-cache-size", AMQPValue::LongInt(10_000))]);
+        wire.call(
+            exchange_declare("unique", "x-message-deduplication").with(|m| (m.durable, m.arguments) = (true, size)),
+        );
+        wire.call(queue_bind("q", "unique", ""));
+    };
+    let mut a = Keys::open(&cluster, 0);
+    a.wire.call(queue_declare("q").with(|m| m.durable = true));
+    declare(&mut a.wire);
+    assert!(Keys::open(&cluster, 2).passes(0));
+
+    (0..2).for_each(|node| links.sever(node, 2));
+    a.wire.call(exchange_delete("unique"));
+    declare(&mut a.wire);
+    links.unblock(&[(0, 2), (2, 0), (1, 2), (2, 1)]);
+    cluster.is_whole();
+
+    // A new key does not overtake the first batch of the resync.
+    let (mut c, mut key) = (Keys::open(&cluster, 2), 0);
+    for node in [0, 1] {
+        let mut other = Keys::open(&cluster, node);
+        eventually("the node receives new keys from the partitioned node", || {
+            key += 1;
+            c.passes(key) && !other.passes(key)
+        });
+    }
+    assert!(Keys::open(&cluster, 0).passes(0), "the new exchange has a key of the deleted one");
 }
 
 #[test]

@@ -92,6 +92,7 @@ impl ReplicatedMetadata {
         let run = self.peers.incarnation();
         let own_queues: Vec<QueueId> =
             self.state.homes.iter().filter(|(_, home)| home.run == run).map(|(id, _)| *id).collect();
+        self.exchange_states.set_snapshot_index(index.0);
         shards.replace_metadata(|| {
             shards.directory().clear();
             self.state = decode(&shards, contents).expect("the leader's snapshot is decodable");

@@ -288,9 +288,10 @@ impl NodeMessage {
                 out.flag(*is_last);
                 out.shared(bytes);
             }
-            Self::ExchangeStateSync(ExchangeStateSync::Ack { number }) => {
+            Self::ExchangeStateSync(ExchangeStateSync::Ack { number, resync_index }) => {
                 out.byte(25);
                 out.number(*number);
+                out.number(*resync_index);
             }
             Self::IsRequester { number, key } => {
                 out.byte(18);
@@ -406,7 +407,10 @@ fn read_message(input: &mut Reader<'_>) -> Read<NodeMessage> {
             is_last: input.flag()?,
             bytes: input.frame.slice_ref(std::mem::take(&mut input.rest)),
         }),
-        25 => NodeMessage::ExchangeStateSync(ExchangeStateSync::Ack { number: input.number()? }),
+        25 => NodeMessage::ExchangeStateSync(ExchangeStateSync::Ack {
+            number: input.number()?,
+            resync_index: input.number()?,
+        }),
         _ => return None,
     })
 }
@@ -459,7 +463,9 @@ fn read_status(input: &mut Reader<'_>) -> Read<NodeMessage> {
 /// The content of a sequence of [`ExchangeStateSync::Piece`] messages.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ExchangeStateBatch {
-    /// The sender's applied metadata index. A receiver that has applied less may not know the exchanges yet.
+    /// The sender's applied metadata index before it read the states. They may belong to the predecessor of an exchange that was declared later.
+    pub index_before_read: u64,
+    /// The sender's applied metadata index after it read the states. A receiver that has applied less may not know the exchanges yet.
     pub metadata_index: u64,
     /// Each state with the name of its virtual host.
     pub states: Vec<(Box<str>, ExchangeState)>,
@@ -469,6 +475,7 @@ impl ExchangeStateBatch {
     /// Encodes the batch into one buffer.
     pub fn encode(&self) -> Bytes {
         let mut out = Writer::default();
+        out.number(self.index_before_read);
         out.number(self.metadata_index);
         for (vhost, state) in &self.states {
             let mut item = Writer::default();
@@ -488,7 +495,8 @@ impl ExchangeStateBatch {
     /// Returns `None` if the batch is malformed.
     pub fn decode(frame: &Bytes) -> Option<Self> {
         let mut input = Reader { frame, rest: frame };
-        let mut batch = Self { metadata_index: input.number()?, states: Vec::new() };
+        let mut batch =
+            Self { index_before_read: input.number()?, metadata_index: input.number()?, states: Vec::new() };
         while !input.rest.is_empty() {
             // A reader locates messages by their distance from the end of its frame.
             let item_frame = frame.slice_ref(input.bytes()?);

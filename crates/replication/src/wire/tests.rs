@@ -100,7 +100,8 @@ fn a_batch_of_exchange_states_keeps_its_stamps() {
         cutoff: 4,
         ..ExchangeState::of(&"x".into())
     };
-    let batch = super::ExchangeStateBatch { metadata_index: 7, states: vec![("/".into(), state); 2] };
+    let batch =
+        super::ExchangeStateBatch { index_before_read: 6, metadata_index: 7, states: vec![("/".into(), state); 2] };
     let piece = ExchangeStateSync::Piece { number: 1, offset: 2, is_last: true, bytes: batch.encode() };
     let NodeMessage::ExchangeStateSync(ExchangeStateSync::Piece { number: 1, offset: 2, is_last: true, bytes }) =
         sent(&NodeMessage::ExchangeStateSync(piece))
