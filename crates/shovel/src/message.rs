@@ -30,6 +30,13 @@ pub(crate) struct Rewritten<'a> {
     pub(crate) properties: Option<Vec<u8>>,
 }
 
+impl Rewritten<'_> {
+    /// A message that reaches no queue. It has no properties, because a `CC` header would route it.
+    pub(crate) fn discarded() -> Self {
+        Self { envelope: NOWHERE, properties: Some(vec![0, 0]) }
+    }
+}
+
 /// Decides what becomes of each message.
 pub(crate) trait Rewrite: Send {
     /// `properties` are flags and values, as on the wire.

@@ -19,7 +19,7 @@ use tokio::time::{Instant, Sleep};
 use crate::client::{CHANNEL, Client, check_close, decode};
 use crate::definition::AckMode;
 use crate::error::Error;
-use crate::message::{Delivered, NOWHERE, Rewrite, Rewritten};
+use crate::message::{Delivered, Rewrite, Rewritten};
 use crate::status::Progress;
 use crate::window::Window;
 
@@ -268,8 +268,7 @@ impl Transfer {
                             self.retention.as_mut().is_some_and(|retains| retains(rewritten.envelope, properties));
                         if is_retained {
                             retained.push(self.window.next() - 1);
-                            // Without properties, the message has no `CC` header that could route it.
-                            rewritten = Rewritten { envelope: NOWHERE, properties: Some(vec![0, 0]) };
+                            rewritten = Rewritten::discarded();
                         }
                         encode::publish_method(
                             out,

@@ -2,7 +2,7 @@
 
 use amqp::{AMQPValue, Properties, PropertiesBuilder, Property, RawArray, RawTable, RawValue, TableWriter};
 
-use crate::message::{Delivered, NOWHERE, Rewrite, Rewritten};
+use crate::message::{Delivered, Rewrite, Rewritten};
 
 /// Where a message was.
 const RECEIVED_FROM: &str = "x-received-from";
@@ -129,7 +129,7 @@ impl Rewrite for Received {
         let headers = properties.headers();
         let before = stations(headers);
         if !self.goes_on(before) {
-            return Rewritten { envelope: NOWHERE, properties: None };
+            return Rewritten::discarded();
         }
         let mut builder = PropertiesBuilder::from(properties);
         if !self.trusts_user_id {
@@ -154,6 +154,7 @@ mod tests {
     use topology::values;
 
     use super::*;
+    use crate::message::NOWHERE;
 
     fn link(kind: &'static str, max_hops: usize) -> Received {
         Received {
@@ -198,6 +199,15 @@ mod tests {
         assert_eq!(sent(&mut link("exchange", 2), &been("other")).0, b"\x01x\x01k");
         assert_eq!(sent(&mut link("exchange", 2), &been("here")).0, NOWHERE);
         assert_eq!(NOWHERE[1] as usize, NOWHERE.len() - 2);
+    }
+
+    #[test]
+    fn a_discarded_message_loses_its_cc_header() {
+        let original = json!({"headers": {"CC": ["q"], RECEIVED_FROM: [{"cluster-name": "here", "vhost": "/"}]}});
+        let (envelope, properties) = sent(&mut link("exchange", 2), &original);
+        assert_eq!(envelope, NOWHERE);
+        assert!(properties.is_object(), "the link publishes the original properties");
+        assert_eq!(properties["headers"]["CC"], Value::Null);
     }
 
     #[test]
