@@ -331,6 +331,11 @@ impl Host for ShovelHost {
         routes.delays().is_empty() && matches!(routes.as_slice(), [only] if only.id == source.id)
     }
 
+    fn has_binding(&self, vhost: &str, exchange: &str, accepts: &dyn Fn(&FieldTable) -> bool) -> bool {
+        let vhost = self.0.upgrade().and_then(|shared| shared.node.vhost(vhost));
+        vhost.is_some_and(|vhost| vhost.read().bindings_from(exchange).any(|binding| accepts(binding.arguments)))
+    }
+
     fn bindings(&self, vhost: &str, exchange: &str) -> Vec<Binding> {
         let Some(vhost) = self.0.upgrade().and_then(|shared| shared.node.vhost(vhost)) else { return Vec::new() };
         let topology = vhost.read();

@@ -161,6 +161,9 @@ pub trait Host: Network {
     /// Whether `queue` deduplicates, and is the only target of a message with this envelope and these properties.
     fn routes_only_to_deduplicating_queue(&self, vhost: &str, queue: &str, envelope: &[u8], properties: &[u8]) -> bool;
 
+    /// Whether an exchange is the source of a binding whose arguments satisfy `accepts`. The topology is locked during the calls.
+    fn has_binding(&self, vhost: &str, exchange: &str, accepts: &dyn Fn(&FieldTable) -> bool) -> bool;
+
     /// The bindings from an exchange.
     fn bindings(&self, vhost: &str, exchange: &str) -> Vec<Binding>;
 

@@ -219,3 +219,28 @@ fn an_exchange_link_without_local_bindings_keeps_its_backlog() {
     here.call(queue_bind("q", "fed.x", ""));
     here.has_ready("q", 2);
 }
+
+#[test]
+fn the_binding_of_a_reverse_link_does_not_drain_the_backlog() {
+    let (up, queue) = (Node::start(), "federation: fed.x -> down");
+    up.ctl_ok(&["set_global_parameter", "cluster_name", "\"up\""]);
+    let down = downstream(&up);
+    let (mut there, mut here) = (Wire::open(&up), Wire::open(&down));
+    for wire in [&mut there, &mut here] {
+        wire.call(exchange_declare("fed.x", "fanout").with(|m| m.durable = true));
+        wire.call(queue_declare("q").with(|m| m.durable = true));
+    }
+    there.call(queue_bind("q", "fed.x", ""));
+    up.ctl_ok(&["set_parameter", "federation-upstream", "down", &json!({"uri": down.url()}).to_string()]);
+    up.ctl_ok(&["set_policy", "fed", "^fed", r#"{"federation-upstream-set": "all"}"#]);
+    eventually("the link runs", || status(&down) == "running");
+    eventually("the reverse link has its binding", || {
+        down.ctl_ok(&["list_bindings", "-s", "source_name"]).lines().any(|source| source == "fed.x")
+    });
+
+    there.publish("", queue, "backlog");
+    eventually("the link pauses", || !up.ctl_ok(&["list_consumers", "-s", "queue_name"]).contains(queue));
+    there.has_ready(queue, 1);
+    here.call(queue_bind("q", "fed.x", ""));
+    here.has_ready("q", 1);
+}

@@ -22,7 +22,7 @@ use crate::error::Error;
 use crate::host::{Assigned, Binding, Host, Job, Link, LinkKind};
 use crate::run::{NOT_FOUND, declare};
 use crate::status::{State, Status};
-use crate::transfer::{Orders, Outcome, Plan, Transfer};
+use crate::transfer::{Orders, Outcome, Plan, Retention, Transfer};
 use crate::uri::Uri;
 
 /// How often it is looked whether bindings here have changed.
@@ -74,24 +74,28 @@ pub(crate) async fn run(
             let mut bound = Bound::default();
             let (consume, backlog) = prepare_exchange(&**host, &mut source, link, upstream, &mut bound).await?;
             limit_prefetch(&mut source, upstream).await?;
-            let is_paused = Arc::new(AtomicBool::new(backlog > 0 && is_unbound(&**host, link)));
-            let is_consuming = !is_paused.load(Relaxed);
+            let pause = Arc::new(Pause {
+                host: Arc::clone(host),
+                link: link.clone(),
+                filter: bound.filter.clone(),
+                is_paused: AtomicBool::new(false),
+            });
+            let is_consuming = backlog == 0 || !pause.pause_if_unbound();
             if is_consuming {
                 source.call(CHANNEL, &AMQPClass::Basic(basic::AMQPMethod::Consume(consume.clone()))).await?;
             }
             status.set(state);
+            let retention = plan.requeues.then(|| Arc::clone(&pause).retention());
+            // The last binding can be removed between the check and the publish.
             let requeues = {
-                let (host, link, is_paused) = (Arc::clone(host), link.clone(), Arc::clone(&is_paused));
-                move || {
-                    is_paused.fetch_or(is_unbound(&*host, &link), Relaxed);
-                    is_paused.load(Relaxed)
-                }
+                let pause = Arc::clone(&pause);
+                move || pause.pause_if_unbound()
             };
             let transfer = Transfer::new(source, destination, plan, Arc::clone(&status.progress)).with_orders(&orders);
             tokio::select! {
-                outcome = transfer.with_returns(requeues).run(stop) => outcome,
-                () = follow_pause(&**host, link, consume, is_consuming, &is_paused, &orders) => Ok(Outcome::Stopped),
-                () = follow_bindings(&**host, link, upstream, &mut bound, &orders) => Ok(Outcome::Stopped),
+                outcome = transfer.with_retention(retention).with_returns(requeues).run(stop) => outcome,
+                () = follow_pause(&pause, consume, is_consuming, &orders) => Ok(Outcome::Stopped),
+                () = follow_bindings(&**host, link, &mut bound, &orders) => Ok(Outcome::Stopped),
             }
         }
         LinkKind::Queue => {
@@ -180,9 +184,7 @@ struct Bound {
     source: Name,
     /// The link's own exchange there.
     exchange: Name,
-    /// The name of the cluster there, if it says it, and the virtual host.
-    cluster: Option<String>,
-    vhost: String,
+    filter: BindingFilter,
     /// The version of what is declared here.
     version: u64,
     /// Arguments by routing key and the same arguments as bytes.
@@ -256,10 +258,15 @@ async fn prepare_exchange(
         arguments: FieldTable::default(),
     };
     source.call(CHANNEL, &AMQPClass::Queue(queue::AMQPMethod::Bind(bind))).await?;
-    (bound.exchange, bound.cluster, bound.vhost) = (own, source.cluster_name.clone(), source.vhost.clone());
+    bound.exchange = own;
+    bound.filter = BindingFilter {
+        cluster: source.cluster_name.clone(),
+        vhost: source.vhost.clone(),
+        max_hops: upstream.max_hops,
+    };
     bound.source = name.clone();
     let mut binds = BytesMut::new();
-    bound.update(host, link, upstream, &mut binds);
+    bound.update(host, link, &mut binds);
     source.output.extend_from_slice(&binds);
     // Its answer comes when all of these have been made.
     delete_exchange(source, &before).await?;
@@ -275,25 +282,50 @@ async fn prepare_exchange(
     Ok((consume, backlog))
 }
 
-/// Whether the local exchange has no bindings, so that it would drop the whole backlog. An alternate exchange does not count.
-fn is_unbound(host: &dyn Host, link: &Link) -> bool {
-    host.bindings(&link.vhost, &link.name).is_empty()
+/// Keeps the backlog of an exchange link on the upstream while the local exchange would drop all of it.
+struct Pause {
+    host: Arc<dyn Host>,
+    link: Link,
+    filter: BindingFilter,
+    is_paused: AtomicBool,
+}
+
+impl Pause {
+    /// Whether the local exchange has no binding that the upstream's messages can use. An alternate exchange does not count.
+    fn is_unbound(&self) -> bool {
+        let is_usable = |arguments: &FieldTable| self.filter.hops(arguments).is_some();
+        !self.host.has_binding(&self.link.vhost, &self.link.name, &is_usable)
+    }
+
+    /// Returns whether the link is paused.
+    fn pause_if_unbound(&self) -> bool {
+        if !self.is_paused.load(Relaxed) && self.is_unbound() {
+            self.is_paused.store(true, Relaxed);
+        }
+        self.is_paused.load(Relaxed)
+    }
+
+    /// Retains all messages of a paused link. Searches the bindings only after the topology has changed.
+    fn retention(self: Arc<Self>) -> Retention {
+        let mut bound_version = None;
+        Box::new(move |_: &[u8], _: &[u8]| {
+            let version = Some(self.host.version(&self.link.vhost));
+            if version != bound_version && !self.pause_if_unbound() {
+                bound_version = version;
+            }
+            self.is_paused.load(Relaxed)
+        })
+    }
 }
 
 /// Cancels the consumer of a paused link, and resumes the link when the local exchange has a binding.
 ///
 /// A link pauses only if it has messages to keep. An idle link keeps its consumer, so that the upstream queue does not expire.
-async fn follow_pause(
-    host: &dyn Host,
-    link: &Link,
-    consume: basic::Consume,
-    mut is_consuming: bool,
-    is_paused: &AtomicBool,
-    orders: &Orders,
-) {
+async fn follow_pause(pause: &Pause, consume: basic::Consume, mut is_consuming: bool, orders: &Orders) {
+    let is_paused = &pause.is_paused;
     loop {
         tokio::time::sleep(BINDINGS_INTERVAL).await;
-        if is_paused.load(Relaxed) && !is_unbound(host, link) {
+        if is_paused.load(Relaxed) && !pause.is_unbound() {
             is_paused.store(false, Relaxed);
         }
         if is_consuming == is_paused.load(Relaxed) {
@@ -372,12 +404,12 @@ pub(crate) async fn clean_up(host: &Arc<dyn Host>, link: &Link) -> Result<(), Er
 }
 
 /// Binds at the upstream what is bound here, and takes away what is not any more.
-async fn follow_bindings(host: &dyn Host, link: &Link, upstream: &Upstream, bound: &mut Bound, orders: &Orders) {
+async fn follow_bindings(host: &dyn Host, link: &Link, bound: &mut Bound, orders: &Orders) {
     loop {
         tokio::time::sleep(BINDINGS_INTERVAL).await;
         if host.version(&link.vhost) != bound.version {
             let mut binds = BytesMut::new();
-            bound.update(host, link, upstream, &mut binds);
+            bound.update(host, link, &mut binds);
             orders.lock().extend_from_slice(&binds);
             // The transfer is on this task, and may have had its turn.
             tokio::task::yield_now().await;
@@ -386,12 +418,12 @@ async fn follow_bindings(host: &dyn Host, link: &Link, upstream: &Upstream, boun
 }
 
 impl Bound {
-    fn update(&mut self, host: &dyn Host, link: &Link, upstream: &Upstream, out: &mut BytesMut) {
+    fn update(&mut self, host: &dyn Host, link: &Link, out: &mut BytesMut) {
         self.version = host.version(&link.vhost);
         let mut wanted = BTreeMap::new();
         for Binding { routing_key, arguments } in host.bindings(&link.vhost, &link.name) {
             if let Ok(routing_key) = Name::new(&routing_key)
-                && let Some(arguments) = self.travelling(host, link, upstream, arguments)
+                && let Some(arguments) = self.travelling(host, link, arguments)
             {
                 let mut encoded = BytesMut::new();
                 amqp::table::encode_table(&arguments, &mut encoded);
@@ -426,19 +458,38 @@ impl Bound {
         self.bindings = wanted;
     }
 
-    /// The arguments of a binding as it is made at the upstream; `None`: it goes no further. A binding that came from another broker goes as far as messages may come the
-    /// other way: through each link one hop less than before, and never more than the link allows.
-    fn travelling(
-        &self,
-        host: &dyn Host,
-        link: &Link,
-        upstream: &Upstream,
-        mut arguments: FieldTable,
-    ) -> Option<FieldTable> {
-        let before: Vec<AMQPValue> = match arguments.inner().get(BOUND_FROM) {
-            Some(AMQPValue::FieldArray(before)) => before.as_slice().to_vec(),
-            _ => Vec::new(),
-        };
+    /// The arguments of a binding on the upstream. Returns `None` if the binding is not propagated.
+    fn travelling(&self, host: &dyn Host, link: &Link, mut arguments: FieldTable) -> Option<FieldTable> {
+        let hops = self.filter.hops(&arguments)?;
+        let own = table([
+            ("cluster-name", Some(AMQPValue::LongString(host.cluster_name().into()))),
+            ("vhost", Some(AMQPValue::LongString(link.vhost.as_str().into()))),
+            ("exchange", Some(AMQPValue::LongString(format!("{}:{} A", link.vhost, link.name).into()))),
+            ("hops", Some(AMQPValue::ShortInt(i16::try_from(hops).unwrap_or(i16::MAX)))),
+        ]);
+        let stations: Vec<AMQPValue> =
+            [AMQPValue::FieldTable(own)].into_iter().chain(bound_from(&arguments).iter().cloned()).collect();
+        arguments.insert(BOUND_FROM.into(), AMQPValue::FieldArray(FieldArray::from(stations)));
+        Some(arguments)
+    }
+}
+
+/// Selects the local bindings that the messages of an upstream can use.
+#[derive(Clone, Debug, Default)]
+struct BindingFilter {
+    /// The upstream's cluster name, if it reports one.
+    cluster: Option<String>,
+    /// The upstream's virtual host.
+    vhost: String,
+    max_hops: usize,
+}
+
+impl BindingFilter {
+    /// The hop count of a binding on the upstream. Each link lowers the count by one, and limits it to its `max-hops`.
+    ///
+    /// Returns `None` if the binding came from the upstream or has no hops left. The link that created such a binding would discard the
+    /// upstream's messages.
+    fn hops(&self, arguments: &FieldTable) -> Option<i64> {
         let field = |station: &AMQPValue, name: &str| match station {
             AMQPValue::FieldTable(station) => station.inner().get(name).cloned(),
             _ => None,
@@ -447,7 +498,7 @@ impl Bound {
             let is = |name: &str, expected: &str| field(station, name) == Some(AMQPValue::LongString(expected.into()));
             self.cluster.as_ref().is_some_and(|cluster| is("cluster-name", cluster)) && is("vhost", &self.vhost)
         };
-        let most = i64::try_from(upstream.max_hops).unwrap_or(i64::MAX);
+        let (before, most) = (bound_from(arguments), i64::try_from(self.max_hops).unwrap_or(i64::MAX));
         let hops = match before.first() {
             None => most,
             Some(_) if before.iter().any(is_upstream) => 0,
@@ -455,18 +506,15 @@ impl Bound {
                 field(last, "hops").and_then(|hops| topology::integer(&hops)).unwrap_or(1).saturating_sub(1).min(most)
             }
         };
-        if hops <= 0 {
-            return None;
-        }
-        let own = table([
-            ("cluster-name", Some(AMQPValue::LongString(host.cluster_name().into()))),
-            ("vhost", Some(AMQPValue::LongString(link.vhost.as_str().into()))),
-            ("exchange", Some(AMQPValue::LongString(format!("{}:{} A", link.vhost, link.name).into()))),
-            ("hops", Some(AMQPValue::ShortInt(i16::try_from(hops).unwrap_or(i16::MAX)))),
-        ]);
-        let stations: Vec<AMQPValue> = [AMQPValue::FieldTable(own)].into_iter().chain(before).collect();
-        arguments.insert(BOUND_FROM.into(), AMQPValue::FieldArray(FieldArray::from(stations)));
-        Some(arguments)
+        (hops > 0).then_some(hops)
+    }
+}
+
+/// The brokers that a binding has passed, the latest first.
+fn bound_from(arguments: &FieldTable) -> &[AMQPValue] {
+    match arguments.inner().get(BOUND_FROM) {
+        Some(AMQPValue::FieldArray(stations)) => stations.as_slice(),
+        _ => &[],
     }
 }
 
