@@ -166,7 +166,7 @@ fn retain_own_duplicates(host: &Arc<dyn Host>, shovel: &str, vhost: &str, queue:
                 shovel,
                 vhost,
                 queue,
-                "shovel requeues messages that route only to their deduplicating source queue"
+                "shovel requeues messages that route only to their deduplicating source queue; they slow the shovel down, and block it if they fill its prefetch window; change their route or remove them"
             );
         }
         is_retained
