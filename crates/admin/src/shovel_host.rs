@@ -61,12 +61,10 @@ impl Administration {
     fn placement(&self) -> impl Fn(&str, &str) -> bool {
         let me = self.node.peers().me();
         let mut nodes = self.node.membership().nodes();
-        nodes.retain(|node| !node.is_standby);
-        let all = nodes.len();
-        nodes.retain(|node| node.is_running);
-        // The others may run it, and without them there is no queue to take from.
-        let is_minority = nodes.len() * 2 <= all || !self.node.directory().knows_metadata();
-        nodes.retain(|node| !node.wants_standby);
+        nodes.retain(|node| node.is_running && !node.is_standby && !node.wants_standby);
+        // The nodes of the majority run the shovels. Only voters count, so a majority can be half of the members or fewer.
+        let is_minority =
+            !self.node.membership().has_quorum(durable::METADATA) || !self.node.directory().knows_metadata();
         move |vhost, name| {
             // Nodes in maintenance do so only if there are no others.
             let chosen = nodes.iter().max_by_key(|node| (!node.is_draining, weight(vhost, name, &node.name)));

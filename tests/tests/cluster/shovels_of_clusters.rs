@@ -54,3 +54,24 @@ fn a_shovel_moves_when_its_node_is_killed_and_loses_nothing() {
     let arrived: BTreeSet<String> = (0..count).map(|_| c.delivery().text().to_owned()).collect();
     assert_eq!(arrived.len() as u64, MESSAGES);
 }
+
+#[test]
+fn a_shovel_runs_on_two_of_four_nodes_that_are_a_majority_of_the_voters() {
+    let mut cluster = Cluster::start_many(&vec!["cluster.lost_after = 4000\n".to_owned(); 4], |_| ());
+    eventually("all nodes have their roles", || cluster.status(0).matches("has all data").count() == 4);
+    cluster.kill(3);
+    eventually("the remaining nodes are the voters", || {
+        let listed = cluster.node(2).ctl_ok(&["list_shards", "--formatter", "json"]);
+        let shards: Vec<Value> = serde_json::from_str(&listed).expect("JSON");
+        let mut voters = shards.iter().filter_map(|shard| shard["voters"].as_array()).flatten();
+        !voters.any(|name| name.as_str().is_some_and(|name| name.starts_with('d')))
+            && cluster.node(2).ctl(&["check_if_node_is_quorum_critical"]).status.success()
+    });
+    cluster.kill(2);
+    let (node, value) =
+        (cluster.node(0), json!({"src-uri": "amqp://", "src-queue": "out", "dest-uri": "amqp://", "dest-queue": "in"}));
+    eventually("the shovel is defined", || {
+        node.ctl(&["set_parameter", "shovel", "s", &value.to_string()]).status.success()
+    });
+    eventually("it runs on one node", || places(node).len() == 1);
+}
