@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cluster::placement::MIN_VOTERS;
 use cluster::{Configuration, MemberId, PROPOSED_TAG};
 use durable::{METADATA, Store};
 use inboxes::{MetadataInput, Query, ShardInput};
@@ -79,7 +80,7 @@ pub fn inspect(settings: &Settings) -> Result<LocalCopy, StartError> {
     let (store, ..) = Store::open(Arc::new(DiskFs), &settings.data_dir, options)?;
     let log = store.log();
     let mut groups = Vec::new();
-    let stored = StoredQueues::read(&store)?;
+    let stored = StoredQueues::read(store.snapshots(), log)?;
     let count = shards::replica_snapshot::stored_shard_count(&store, settings.durable_shards);
     for group in (0..=count.max(stored.placement.shard_count())).map(GroupId) {
         groups.push(GroupCopy {
@@ -127,6 +128,28 @@ pub fn known_peers(settings: &Settings) -> (Option<[u8; 16]>, Vec<String>) {
     let contacts = formation.iter().flat_map(StoredFormation::contacts).map(|(_, address)| address);
     let addresses = others.map(|(_, node)| node.address).chain(contacts).map(String::from).collect();
     (formation.filter(|it| !it.is_forming()).map(|it| it.cluster_id()), addresses)
+}
+
+/// Whether a stopped node with corrupt data lacks shards that other nodes stored. `None` if the readable data does not show that.
+#[must_use]
+pub fn lacks_shards(settings: &Settings) -> Option<bool> {
+    let (identity, snapshots, _lock) = crate::startup_repair::open_existing(&settings.data_dir)?;
+    let dir = Some(settings.data_dir.join("log")).filter(|dir| dir.exists())?;
+    let (log, _) = Log::open_read_only(Arc::new(DiskFs), &dir, identity, log_options(settings)).ok()?;
+    let member_count = |group| cluster::stored_members(&log, group).ok().flatten().map_or(0, |it| it.members().len());
+    let placement = StoredQueues::read(&snapshots, &log).map(|stored| stored.placement).unwrap_or_default();
+    let logged = log.groups().into_iter().map(|group| group.0).filter(|id| *id < replication::INCOMING_GROUP_OFFSET);
+    let count = logged.fold(settings.durable_shards.max(placement.shard_count()), u32::max);
+    let absent: Vec<GroupId> = (1..=count).map(GroupId).filter(|group| member_count(*group) == 0).collect();
+    if absent.is_empty() {
+        return Some(false);
+    }
+    // The corruption can hide the shard records. Without a record, each of up to three members stores every shard.
+    let members = member_count(METADATA);
+    let is_partial = members > MIN_VOTERS
+        || placement.standbys.contains(&MemberId::of(identity.node))
+        || absent.iter().any(|group| placement.shards.contains_key(group));
+    (is_partial || members > 0).then_some(is_partial)
 }
 
 /// How far the system clock of a stopped node was ahead of its cluster's time, unless it has evidently been corrected.

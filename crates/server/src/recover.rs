@@ -117,7 +117,7 @@ fn examine(
     mut addresses: Vec<String>,
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
-    match recovery::inspect(settings).map_err(StartError::of_replica) {
+    let lacks_shards = match recovery::inspect(settings).map_err(StartError::of_replica) {
         Ok(copy) => {
             let others = copy.members.iter().filter(|member| member.id != copy.me);
             let listed = addresses.iter().collect::<BTreeSet<_>>().len();
@@ -128,11 +128,7 @@ fn examine(
             let running = peers.running().unwrap_or_default();
             check(&copy, running)?;
             check_addresses(&copy, running, listed)?;
-            ensure!(
-                copy.missing_queues.is_none() || args.accept_loss || args.dry_run,
-                "this node does not store every shard, and nothing was changed. Recover a complete standby if there is one. Otherwise pass \
-                 --accept-loss to continue without the messages of the listed queues"
-            );
+            copy.missing_queues.is_some()
         }
         Err(StartError::Replica(corruption)) => {
             writeln!(
@@ -140,6 +136,15 @@ fn examine(
                 "The data is corrupt, so its age is unknown: {corruption}\n\
                  After the recovery, start the node once with --accept-damage. It then logs what is lost.\n"
             )?;
+            let lacks_shards = recovery::lacks_shards(settings);
+            match lacks_shards {
+                Some(true) => writeln!(out, "This node does not store some shards. Their queues will be empty.\n")?,
+                Some(false) => {}
+                None => writeln!(
+                    out,
+                    "Warning: cannot check whether this node stores every shard. The queues of a shard that it lacks will be empty.\n"
+                )?,
+            }
             let (cluster, stored) = recovery::known_peers(settings);
             addresses.extend(stored);
             ensure!(
@@ -154,11 +159,17 @@ fn examine(
                 "other members of the cluster are running. If they are a majority, start this node, and it repairs itself from them. \
                  Otherwise recover one of them, or stop them first"
             );
+            lacks_shards == Some(true)
         }
         Err(error) => {
             return Err(error).context("cannot open the data directory; if the node is running, stop it first");
         }
-    }
+    };
+    ensure!(
+        !lacks_shards || args.accept_loss || args.dry_run,
+        "this node does not store every shard, and nothing was changed. Recover a complete standby if there is one. Otherwise pass \
+         --accept-loss to continue without the messages of the missing shards"
+    );
     Ok(())
 }
 

@@ -733,7 +733,7 @@ fn a_start_completes_an_interrupted_force_reset() {
 }
 
 /// The generations of a node's cluster membership record, oldest first.
-fn membership_records(dir: &Path) -> Vec<std::path::PathBuf> {
+pub(crate) fn membership_records(dir: &Path) -> Vec<std::path::PathBuf> {
     let mut files = backlog::files(&dir.join("snapshots"), ".snapshot");
     files.retain(|path| path.to_string_lossy().contains("snapshots/cluster."));
     files

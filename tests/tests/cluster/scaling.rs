@@ -544,6 +544,16 @@ fn dead_letters_for_a_lost_shard_do_not_delay_others() {
     assert_eq!((client.ready(&outage.lost), client.ready(&outage.working)), (4, 2));
 }
 
+/// Corrupts the membership record of the stopped node `a` for one run of `warrenmq recover`.
+fn assert_corrupt_copy_needs_accept_loss(cluster: &Cluster) {
+    let records = crate::recovery::membership_records(cluster.setup(0).data_dir.as_ref().expect("it has one"));
+    let intact: Vec<_> = records.iter().map(|path| (path, std::fs::read(path).expect("it is readable"))).collect();
+    records.iter().for_each(|path| std::fs::write(path, "corrupt").expect("it is writable"));
+    let (succeeded, report) = recover(cluster, 0, &["--peers", &format!("b={}", cluster.address(1))]);
+    assert!(!succeeded && report.contains("The data is corrupt") && report.contains("--accept-loss"), "{report}");
+    intact.into_iter().for_each(|(path, bytes)| std::fs::write(path, bytes).expect("it is writable"));
+}
+
 #[test]
 fn recovery_from_a_node_without_every_shard_names_the_missing_queues() {
     let mut cluster = start(4, FACTOR_3);
@@ -552,6 +562,7 @@ fn recovery_from_a_node_without_every_shard_names_the_missing_queues() {
     eventually("a has its data", || cluster.status(0).matches("has all data").count() == 4);
     eventually("a has deleted the other shards", || cluster.node(0).log().matches("deleted a replica").count() >= 3);
     (0..4).for_each(|node| cluster.kill(node));
+    assert_corrupt_copy_needs_accept_loss(&cluster);
     let (succeeded, report) = recover(&cluster, 0, &[]);
     assert!(!succeeded && report.contains("--accept-loss"), "{report}");
     assert!(recover(&cluster, 0, &["--accept-loss"]).0);

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use durable::{METADATA, Store};
+use durable::METADATA;
 use metadata::{AdminOp, Change, Op, PLACE_BITS, PLACEMENT, declaration_of, snapshot};
 use queue::QueueId;
-use storage::{Index, StorageError};
+use storage::{Index, Log, Snapshots, StorageError};
 use topology::ShardId;
 
 use super::NAME;
@@ -26,16 +26,16 @@ pub(crate) struct StoredQueues {
 impl StoredQueues {
     /// # Errors
     /// The snapshot or the log cannot be read.
-    pub(crate) fn read(store: &Store) -> Result<Self, StorageError> {
+    pub(crate) fn read(snapshots: &Snapshots, log: &Log) -> Result<Self, StorageError> {
         let (mut stored, mut applied) = (Self::default(), Index(0));
-        let loaded = store.snapshots().load(NAME)?;
+        let loaded = snapshots.load(NAME)?;
         let directory = loaded.as_ref().and_then(|loaded| decode_header(&loaded.contents));
         if let Some((_, index, changes)) = directory.and_then(|(_, directory)| snapshot::decode(directory).ok()) {
             applied = index;
             changes.flatten().for_each(|change| stored.add(&change, None));
         }
-        let Some(status) = store.log().status(METADATA) else { return Ok(stored) };
-        durable::for_each_entry(store.log(), METADATA, applied.max(status.compacted.0), status.last, |entry| {
+        let Some(status) = log.status(METADATA) else { return Ok(stored) };
+        durable::for_each_entry(log, METADATA, applied.max(status.compacted.0), status.last, |entry| {
             let items = Items::new(&entry.payload).into_iter().filter(|_| entry.tag == cluster::PROPOSED_TAG);
             for (place, (.., change)) in (0..).zip(items.flatten().flatten()) {
                 stored.add(&change, Some(QueueId(entry.index.0 << PLACE_BITS | place)));
