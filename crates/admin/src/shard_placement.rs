@@ -190,7 +190,7 @@ impl Admin {
     /// The nodes that can store replicas if `member` is shrunk. Fails if they are fewer than `factor`.
     fn remaining_nodes(&self, member: MemberId, factor: usize) -> Result<Vec<ClusterNode>, String> {
         let (mut nodes, shrunk) = (self.node.membership().nodes(), StoredPlacement::read(self.node.directory()).shrunk);
-        nodes.retain(|it| it.member != member && !it.is_standby && !shrunk.contains(&it.member));
+        nodes.retain(|it| it.member != member && !it.is_standby && !it.wants_standby && !shrunk.contains(&it.member));
         if nodes.len() < factor {
             return Err(format!(
                 "{} nodes would remain, which is fewer than cluster.replication_factor ({factor}; the largest value on any node \

@@ -800,6 +800,36 @@ fn a_disk_without_working_space_receives_small_shards() {
 }
 
 #[test]
+fn a_member_becomes_a_standby_only_when_its_shards_have_moved() {
+    let mut cluster = start(4, FACTOR_3);
+    await_placement(cluster.node(0), "abcd", 3);
+    publish_to_all(cluster.node(0), QUEUES, "first");
+    let is_filled = |shard: &Value| shard["bytes"].as_u64() > Some(0);
+    eventually("the sizes are announced", || (0..4).all(|node| shards(cluster.node(node)).iter().all(is_filled)));
+    // Node a has no room for the shards that it lacks.
+    cluster.node(0).ctl_ok(&["set_disk_free_limit", "1000000GB"]);
+    eventually("the alarm is announced", || {
+        (1..4).all(|node| !cluster.node(node).ctl(&["check_alarms"]).status.success())
+    });
+    for is_standby in [true, false, true] {
+        cluster.stop(3);
+        cluster.configure(3, &format!("cluster.standby = {is_standby}"));
+        cluster.start_one(3);
+        let node = cluster.node(0);
+        eventually("the targets follow the setting", || {
+            shards(node).iter().any(|shard| names(&shard["target"]).contains(&"d")) != is_standby
+        });
+        assert!(!node.ctl_ok(&["cluster_status"]).contains("Standby: d"));
+    }
+    let node = cluster.node(0);
+    let problems = || String::from_utf8_lossy(&node.ctl(&["problems"]).stdout).into_owned();
+    eventually("the votes are reported", || problems().contains("d has cluster.standby, but still votes"));
+    node.ctl_ok(&["set_disk_free_limit", "50MB"]);
+    await_placement(node, "abc", 3);
+    eventually("d is a standby", || node.ctl_ok(&["cluster_status"]).contains("Standby: d"));
+}
+
+#[test]
 fn a_standby_that_must_keep_its_votes_gets_no_shovels_and_leads_nothing() {
     let mut cluster = start(3, "");
     cluster.stop(2);

@@ -52,7 +52,7 @@ pub struct Planner<'a> {
     pub factor: usize,
     /// The wanted number of shards.
     pub shards: u32,
-    /// All members except the standbys.
+    /// All members except the standbys, and those that become standbys when their shards have moved.
     pub members: &'a [MemberId],
     /// The members that may receive replicas.
     pub eligible: &'a [MemberId],

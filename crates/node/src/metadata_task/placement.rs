@@ -78,12 +78,13 @@ impl ReplicatedMetadata {
         }
         let mut ops = self.settings_of_removed_members();
         if self.peers.all_support(FeatureLevel::PARTIAL_REPLICATION) && self.has_had_time_to_reconnect() {
-            ops.extend(self.standby_change());
+            let future_standbys = self.future_standbys();
+            ops.extend(self.standby_change(&future_standbys));
             if ops.is_empty() {
                 let (own, stored) = (&self.settings.placement, &self.placement.stored);
                 let disk_free_limit = self.settings.disk_free_limit_bytes.bytes();
-                ops =
-                    planning::changes(&self.shards, stored, &published, &published.scale(own, stored), disk_free_limit);
+                let scale = published.scale(own, stored);
+                ops = planning::changes(&self.shards, stored, &published, &scale, &future_standbys, disk_free_limit);
             }
         }
         for op in ops {
@@ -108,25 +109,50 @@ impl ReplicatedMetadata {
         ops
     }
 
-    /// The change for one member that was restarted with another `cluster.standby`.
-    fn standby_change(&mut self) -> Option<AdminOp> {
+    /// The running members whose `cluster.standby` has this value, and whose stored flag differs from it. The list is sorted.
+    fn members_with_changed_standby_setting(&self, setting: bool) -> Vec<MemberId> {
+        let (mut members, standbys) = (self.peers.members(), &self.placement.stored.standbys);
+        let peers = self.peers.list();
+        let has_setting = |member: MemberId| match member == self.peers.me() {
+            true => self.shards.membership().wants_standby() == setting,
+            false => peers.iter().any(|it| it.member == member && it.is_up && it.wants_standby == Some(setting)),
+        };
+        members.retain(|member| standbys.contains(member) != setting && has_setting(*member));
+        members.sort_unstable();
+        members
+    }
+
+    /// The members that become standbys when their shards have moved. Nothing is stored before that, so a member that withdraws
+    /// its setting receives shards again.
+    fn future_standbys(&mut self) -> Vec<MemberId> {
         let (members, standbys) = (self.peers.members(), &self.placement.stored.standbys);
-        let peers = self.peers.list().into_iter().filter(|peer| peer.is_up);
-        let own = (self.peers.me(), self.shards.membership().wants_standby());
-        let wishes = peers.filter_map(|peer| Some((peer.member, peer.wants_standby?))).chain([own]);
-        let differing = wishes.filter(|(member, wish)| members.contains(member) && standbys.contains(member) != *wish);
-        let (member, is_standby) = differing.min_by_key(|(_, is_standby)| *is_standby)?;
-        let voters = members.iter().filter(|it| !standbys.contains(it)).count();
-        if is_standby && voters <= MIN_VOTERS {
-            if members.len() > 1 && self.placement.refused_standby.replace(member) != Some(member) {
-                tracing::error!(
-                    node = self.peers.member_name(member),
-                    "a node with cluster.standby keeps its votes, because fewer than {MIN_VOTERS} other voters would remain; add a \
-                     node, or reset this one and join it again"
-                );
-            }
-            return None;
+        let spare_voters = members.iter().filter(|it| !standbys.contains(it)).count().saturating_sub(MIN_VOTERS);
+        let mut candidates = self.members_with_changed_standby_setting(true);
+        if let Some(&member) = candidates.get(spare_voters)
+            && members.len() > 1
+            && self.placement.refused_standby.replace(member) != Some(member)
+        {
+            tracing::error!(
+                node = self.peers.member_name(member),
+                "a node with cluster.standby keeps its votes, because fewer than {MIN_VOTERS} other voters would remain; add a \
+                 node, or reset this one and join it again"
+            );
         }
-        Some(NodeFlag::Standby.set(member, is_standby))
+        candidates.truncate(spare_voters);
+        candidates
+    }
+
+    /// The change for one member that was restarted with another `cluster.standby`. A member can vote and lead while a shard record
+    /// lists it, so the cluster must not ignore its alarms and its lease until then.
+    fn standby_change(&self, future_standbys: &[MemberId]) -> Option<AdminOp> {
+        if let Some(&member) = self.members_with_changed_standby_setting(false).first() {
+            return Some(NodeFlag::Standby.set(member, false));
+        }
+        let is_listed = |member: MemberId| {
+            let records = self.placement.stored.shards.values();
+            records.flat_map(|it| [&it.founders, &it.replicas, &it.next, &it.target]).any(|list| list.contains(&member))
+        };
+        let member = future_standbys.iter().copied().find(|member| !is_listed(*member))?;
+        Some(NodeFlag::Standby.set(member, true))
     }
 }

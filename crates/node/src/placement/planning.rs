@@ -16,16 +16,19 @@ use super::{PublishedSettings, Scale};
 /// The default number of shards per node, once the nodes outnumber the replication factor. Fewer would spread the load unevenly.
 const SHARDS_PER_NODE: u32 = 4;
 
-/// The changes of one planning step. The caller leads the metadata, and has applied its earlier changes.
+/// The changes of one planning step. The caller leads the metadata, and has applied its earlier changes. The shards move away
+/// from the `future_standbys`.
 pub(crate) fn changes(
     shards: &Shards,
     stored: &StoredPlacement,
     published: &PublishedSettings,
     scale: &Scale,
+    future_standbys: &[MemberId],
     disk_free_limit: u64,
 ) -> Vec<AdminOp> {
     let (peers, map) = (shards.peers(), shards.membership().shard_map());
-    let members = map.rules().without_standbys(&peers.members());
+    let mut members = map.rules().without_standbys(&peers.members());
+    members.retain(|node| !future_standbys.contains(node));
     let is_large = members.len() > scale.factor;
     let default = if is_large && scale.has_default_shards { SHARDS_PER_NODE * members.len() as u32 } else { 0 };
     let count = scale.shards.max(default).min(ShardId::MAX_COUNT);
