@@ -42,6 +42,22 @@ tests:
         exp_samples:
           - { labels: '{instance="failing"}', value: 11 }
 
+  - name: The shard move alert fires once per cluster, and only for moves that make no progress
+    interval: 1m
+    input_series:
+      - { series: 'warrenmq_shard_moves_pending{job="blocked",instance="a"}', values: 0x9 3x80 }
+      - { series: 'warrenmq_shard_moves_pending{job="blocked",instance="b"}', values: 0x9 3x80 }
+      - { series: 'warrenmq_shard_moves_pending{job="moving",instance="a"}', values: 3x9 2x39 1x40 }
+      - { series: 'warrenmq_shard_moves_pending{job="idle",instance="a"}', values: 0x90 }
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 45m
+        exp_samples: []
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 90m
+        exp_samples:
+          - { labels: '{alertname="WarrenmqShardMovesPending",job="blocked"}', value: 1 }
+
   - name: The backup alerts use the newest backup of any node
     interval: 1m
     input_series:

@@ -51,6 +51,16 @@ groups:
           summary: "{{ $labels.member }} lacks {{ $value | humanize }} committed log entries"
           action: "Check that the node is running, and check its disk and network. Do not stop another node until it has caught up."
           runbook_url: docs/runbook.md#warrenmqreplicationlag
+      # The count falls whenever a shard reaches its target nodes, so a series of moves that makes progress does not fire this alert.
+      - alert: WarrenmqShardMovesPending
+        expr: >-
+          max by (job, namespace, service) (warrenmq_shard_moves_pending > 0 and changes(warrenmq_shard_moves_pending[30m]) == 0)
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} shards of {{ $labels.job }} are not on their target nodes, and their moves do not complete"
+          action: "Check `warrenmq ctl problems` and `warrenmq ctl list_shards`. Start the nodes that are down, or add disk space."
+          runbook_url: docs/runbook.md#warrenmqshardmovespending
       - alert: WarrenmqMemoryAlarm
         expr: rabbitmq_alarms_memory_used_watermark == 1
         labels: { severity: critical }
