@@ -395,6 +395,14 @@ pub fn is_leaving(dir: &Path) -> bool {
     dir.join(LEAVING).exists()
 }
 
+/// Ends a repair at startup that cannot complete, and keeps its whole quarantine.
+///
+/// # Errors
+/// The directory cannot be written.
+pub fn abandon_repair(dir: &Path) -> std::io::Result<()> {
+    if dir.join(PENDING_REPAIR).exists() { mark(dir, PENDING_REPAIR, false) } else { Ok(()) }
+}
+
 /// Whether the node has not completed a repair at startup. Its segments and its quarantine can have messages that its log lacks.
 #[must_use]
 pub fn is_repairing(dir: &Path) -> bool {

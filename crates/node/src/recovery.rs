@@ -104,9 +104,11 @@ pub fn inspect(settings: &Settings) -> Result<LocalCopy, StartError> {
     // Without records, a voter lacks a shard only if it has just joined. A standby can lack one indefinitely, because nothing waits for it.
     let me = MemberId::of(store.node_id());
     let is_standby = stored.placement.standbys.contains(&me);
+    // A node that is being repaired has the messages of such a shard in files that the recovery does not use.
+    let is_repairing = durable::is_repairing(&settings.data_dir);
     let is_missing = |group: GroupId| {
         let copy = groups.get(group.0 as usize);
-        (is_standby || stored.placement.shards.contains_key(&group))
+        (is_standby || is_repairing || stored.placement.shards.contains_key(&group))
             && copy.is_none_or(|copy| copy.configuration.is_empty())
     };
     let missing = stored.shards.iter().filter(|(_, shard)| is_missing(durable::shard_group(**shard)));
@@ -198,6 +200,7 @@ pub fn begin(settings: &Settings) -> Result<(), StartError> {
         durable::mark_leaving(dir, false).map_err(StorageError::io("write to", dir))?;
     }
     durable::forget_dismissal(dir).map_err(StorageError::io("write to", dir))?;
+    durable::abandon_repair(dir).map_err(StorageError::io("write to", dir))?;
     replication::stored_formation::quarantine_if_corrupt(&snapshots)?;
     let mut random = [0; 16];
     getrandom::fill(&mut random).map_err(|error| StartError::Links(error.to_string()))?;

@@ -71,6 +71,13 @@ pub(crate) fn run(args: &RecoverArgs) -> anyhow::Result<()> {
     let (settings, addresses) = load_settings(args)?;
     let mut out = std::io::stdout();
     writeln!(out, "Data directory: {}\n", settings.data_dir.display())?;
+    if broker::is_repairing(&settings.data_dir) {
+        writeln!(
+            out,
+            "This node has not completed a repair. Its quarantine-N directory and its segments can have messages that the recovery does not \
+             use. Copy the data directory first, and read the copy with `warrenmq salvage`.\n"
+        )?;
+    }
     examine(args, &settings, addresses.clone(), &mut out)?;
     if let Some(lead) = recovery::clock_lead(&settings) {
         let finding = format!(

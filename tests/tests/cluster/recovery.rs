@@ -797,3 +797,31 @@ fn a_refused_command_does_not_hide_a_lost_log_from_the_next_start() {
     std::fs::remove_dir_all(dir.join("log")).expect("the log exists");
     assert_loss_is_noticed();
 }
+
+#[test]
+fn a_recovery_during_a_repair_keeps_the_quarantine() {
+    let mut cluster = Cluster::start_with("message_log.file_size = 1MiB\n");
+    backlog::declare(cluster.node(0));
+    backlog::fill(cluster.node(0), 0..100);
+    cluster.is_whole();
+    cluster.stop(0);
+    let dir = data_dir(&cluster, 0).to_owned();
+    backlog::flip(&backlog::newest_log_file(&dir), 20);
+    cluster.configure(0, "catch_up.max_rate = 1KiB");
+    // The leaders pace the entries of a catch-up.
+    for number in [1, 2] {
+        cluster.stop(number);
+        cluster.configure(number, "catch_up.max_rate = 1KiB");
+    }
+    cluster.start_missing();
+    (0..3).for_each(|number| cluster.kill(number));
+    let quarantined = || backlog::files(&dir.join("quarantine-1/log"), ".log");
+    let before = quarantined();
+    assert!(before.len() > 2 && dir.join("repairing").exists(), "{before:?}");
+
+    let (succeeded, report) = recover(&cluster, &dir, &["--yes", "--accept-loss"]);
+    assert!(succeeded && report.contains("has not completed a repair"), "{report}");
+    cluster.start_one(0);
+    assert!(!cluster.node(0).ctl_ok(&["problems"]).contains("has repaired"));
+    assert_eq!(quarantined(), before);
+}
