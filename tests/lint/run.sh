@@ -44,6 +44,7 @@ case $language in
   python)
     ruff check --no-cache --isolated --select E,F,W,B --line-length 120 "${files[@]}"
     mypy --strict --cache-dir /dev/null benches/growth tests/lint/structure.py
+    mypy --strict --cache-dir /dev/null benches/cluster.py benches/cluster_modes
     mypy --config-file tests/lint/mypy.ini examples/{python,reliable,celery,openstack,tracing}/*.py tests/{guides,deploy}/*.py
     ;;
   go)

@@ -1,0 +1,1 @@
+"""The modes of benches/cluster.py, and the code that they share."""
