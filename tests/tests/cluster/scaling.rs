@@ -867,28 +867,32 @@ fn the_replacement_of_one_of_three_voters_votes_despite_the_standby_setting() {
 
 /// `WARRENMQ_EARLIER_BIN` names the binary of an earlier release.
 #[test]
-fn an_upgraded_cluster_of_six_nodes_keeps_all_copies_until_the_factor_is_set() {
+fn an_upgraded_cluster_of_seven_nodes_keeps_all_copies_until_the_factor_is_set() {
     let Some(earlier) = std::env::var_os("WARRENMQ_EARLIER_BIN") else {
         return skipped("no previous release to upgrade from: run `./test previous rust`, or set WARRENMQ_EARLIER_BIN");
     };
-    let mut cluster = Cluster::start_many(&vec![String::new(); 6], |setup| setup.binary = Some(earlier.clone().into()));
+    let mut cluster = Cluster::start_many(&vec![String::new(); 7], |setup| setup.binary = Some(earlier.clone().into()));
     publish_to_all(cluster.node(0), QUEUES, "first");
-    for number in 0..6 {
+    for number in 0..7 {
         cluster.stop(number);
         cluster.upgrade(number);
         if number > 0 {
             cluster.configure(number, FACTOR_3);
         }
         cluster.start_one(number);
+        if number == 3 {
+            // Node 6 still runs the earlier release.
+            publish_to_all(cluster.node(6), QUEUES, "mixed");
+        }
     }
     publish_to_all(cluster.node(0), QUEUES, "second");
-    await_placement(cluster.node(0), "abcdef", 6);
+    await_placement(cluster.node(0), "abcdefg", 7);
     assert!(cluster.node(0).ctl_fails(&["shrink", "b"]).1.contains("cluster.replication_factor"));
     cluster.stop(0);
     cluster.configure(0, FACTOR_3);
     cluster.start_one(0);
-    await_placement(cluster.node(0), "abcdef", 3);
-    assert_all_have(cluster.node(5), QUEUES, &["first", "second"]);
+    await_placement(cluster.node(0), "abcdefg", 3);
+    assert_all_have(cluster.node(6), QUEUES, &["first", "mixed", "second"]);
 }
 
 #[test]
