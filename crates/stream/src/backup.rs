@@ -6,7 +6,7 @@ use std::ops::{ControlFlow, Range};
 use bytes::Bytes;
 
 use crate::chunk::{ChunkBuilder, HEADER_BYTES, Header};
-use crate::segment::{self, Scanner};
+use crate::segment::{self, Scanner, Segment};
 use crate::stream::Stream;
 use crate::transfer::StreamCopy;
 
@@ -65,7 +65,9 @@ impl StreamCopy {
         let files = &self.stream.files;
         let request_repair = |offset| _ = self.stream.repairs.report(self.stream.id, offset);
         let skipped = self.segments.partition_point(|segment| segment.first_offset() <= from).saturating_sub(1);
-        for segment in &self.segments[skipped..] {
+        for (at, segment) in self.segments.iter().enumerate().skip(skipped) {
+            // A segment that ends in a bad block can keep discarded chunks.
+            let end = self.segments.get(at + 1).map_or(u64::MAX, Segment::first_offset);
             let mut next = from.max(segment.first_offset());
             let file = match files.read_segment(segment) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -76,7 +78,7 @@ impl StreamCopy {
             };
             let mut position = segment::find_offset(files, segment, &file, next)?.position;
             let mut scanner = Scanner::new(&file, segment.bytes);
-            while position < segment.bytes {
+            while position < segment.bytes && next < end {
                 let Some((header, bytes)) = scanner.chunk(position)?.filter(|(header, _)| header.next_offset() > next)
                 else {
                     request_repair(next);
