@@ -57,7 +57,8 @@ fn a_shovel_moves_when_its_node_is_killed_and_loses_nothing() {
 
 #[test]
 fn a_shovel_runs_on_two_of_four_nodes_that_are_a_majority_of_the_voters() {
-    let mut cluster = Cluster::start_many(&vec!["cluster.lost_after = 4000\n".to_owned(); 4], |_| ());
+    let mut cluster =
+        Cluster::start_many(&vec!["cluster.lost_after = 4000\ncluster.replication_factor = 4\n".to_owned(); 4], |_| ());
     eventually("all nodes have their roles", || cluster.status(0).matches("has all data").count() == 4);
     cluster.kill(3);
     eventually("the remaining nodes are the voters", || {
