@@ -22,7 +22,8 @@ pub use node::{
 };
 pub use replication::{
     Caller, ClusterSettings, CommandConnection, Credentials, DataLoss, Dismissal, FormerCluster, JoinError,
-    LinkIdentity, LinkTls, MAX_ADDRESS_BYTES, RunningNode, StartError, asked_to_join, check_join, running_nodes,
+    LinkIdentity, LinkTls, MAX_ADDRESS_BYTES, QuorumError, RunningNode, StartError, asked_to_join, check_join,
+    running_nodes,
 };
 pub use runtime::abort_on_panic::before_abort;
 pub use runtime::memory;

@@ -91,4 +91,5 @@ fn a_copy_does_not_take_the_place_of_its_connected_original() {
     corrupt.config.get_or_insert_default().push_str("cluster_formation.discovery_retry_limit = 2\n");
     let refusal = Node::try_start(corrupt).err().expect("the copy does not start");
     assert!(refusal.reason().contains("a copy of the data directory of a running member"), "{}", refusal.reason());
+    assert!(!refusal.reason().contains("empty data directory"), "{}", refusal.reason());
 }

@@ -323,7 +323,8 @@ pub(crate) fn quorum_response(groups: &Groups, map: &ShardMap, request: &[u8]) -
         return Bytes::from_static(&[QUORUM_TAG, 0]);
     };
     let connected = peers.connected();
-    if cluster_of_request(request).is_some() && (member == peers.me() || connected.contains(&member)) {
+    let is_repair = request.len() > size_of::<u64>();
+    if is_repair && (member == peers.me() || connected.contains(&member)) {
         return [QUORUM_TAG, 1].into_iter().chain(CONNECTED_MARK.to_le_bytes()).collect();
     }
     let is_available = |voter: MemberId| voter != member && (voter == peers.me() || connected.contains(&voter));

@@ -81,7 +81,10 @@ impl Supervisor {
             match runtime.block_on(broker::startup_repair::repair(&settings, &loss, timeout, on_locked)) {
                 Ok(true) => Ok(()),
                 Ok(false) => Err(error),
-                // The error itself advises an empty start.
+                // The error itself advises an empty start, which is wrong in these two cases.
+                Err(reason @ broker::QuorumError::Copy) => Err(anyhow::anyhow!(
+                    "cannot repair this node from its peers ({reason}): {loss}. Give copies another cluster secret, or stop the original first"
+                )),
                 Err(reason) if reason.may_have_only_copy() => Err(anyhow::anyhow!(
                     "cannot repair this node from its peers ({reason}): {loss}. Keep this data directory, because it can have the only \
                      copy of confirmed messages. See \"Repair at startup\" in the data integrity guide"
