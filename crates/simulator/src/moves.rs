@@ -153,6 +153,7 @@ impl World {
         moves.metadata.members = select(&|_| true);
         moves.metadata.rules.standbys = standby.map(|host| hosts[host].member).into_iter().collect();
         let planner = Planner {
+            future_standbys: &[],
             rules: &moves.metadata.rules,
             factor: FACTOR,
             shards: 0,

@@ -52,8 +52,10 @@ pub struct Planner<'a> {
     pub factor: usize,
     /// The wanted number of shards.
     pub shards: u32,
-    /// All members except the standbys, and those that become standbys when their shards have moved.
+    /// All members except the present and future standbys.
     pub members: &'a [MemberId],
+    /// The members that become standbys when their shards have moved.
+    pub future_standbys: &'a [MemberId],
     /// The members that may receive replicas.
     pub eligible: &'a [MemberId],
     /// The nodes that are running, except those with a frozen disk.
@@ -116,7 +118,11 @@ impl Planner<'_> {
 
     /// Whether the records assign the replicas. Otherwise every member copies every shard at once, whatever its disk space.
     pub fn is_partial(&self) -> bool {
-        self.members.len() > self.factor || self.lacks_room_for_all_shards()
+        // Only the records show that such a member still has votes.
+        let is_listed = |node| self.rules.shards.values().any(|record| record.replicas.contains(node));
+        self.members.len() > self.factor
+            || self.future_standbys.iter().any(is_listed)
+            || self.lacks_room_for_all_shards()
     }
 
     /// Whether a node cannot store the shards that it lacks.

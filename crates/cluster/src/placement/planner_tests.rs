@@ -64,6 +64,7 @@ impl Model {
     fn step(&mut self, is_plan_outdated: bool) {
         let connected = self.connected();
         let planner = Planner {
+            future_standbys: &[],
             rules: &self.rules,
             factor: self.factor,
             shards: self.shards,
@@ -189,6 +190,7 @@ fn the_replicas_of_a_shrunk_node_do_not_wait_for_a_node_that_may_return() {
     let (shrunk, absent) = (member(4), member(5));
     let except = |node| model.members.iter().copied().filter(|it| *it != node).collect::<Vec<_>>();
     let planner = Planner {
+        future_standbys: &[],
         rules: &model.rules,
         factor: model.factor,
         shards: model.shards,

@@ -55,6 +55,7 @@ pub(crate) fn changes(
         factor: scale.factor,
         shards: count,
         members: &members,
+        future_standbys,
         eligible: &eligible,
         connected: &connected,
         unresponsive: &peers.unresponsive_nodes(),
