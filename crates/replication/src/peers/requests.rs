@@ -28,7 +28,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// A request from another node, to be passed to [`Peers::respond`].
 #[derive(Debug)]
 pub struct IncomingRequest {
-    pub(crate) from: MemberId,
+    /// The requesting node.
+    pub from: MemberId,
     pub(crate) number: u64,
     /// Its kind and body.
     pub request: PeerRequest,
@@ -149,7 +150,7 @@ impl Peers {
             if is_last {
                 return;
             }
-            while self.link(to).map_or(0, |link| link.waiting()) > MAX_WAITING_BYTES {
+            while self.link(to).map_or(0, |link| link.waiting_user_bytes()) > MAX_WAITING_BYTES {
                 tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
             }
         }

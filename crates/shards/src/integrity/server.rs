@@ -2,9 +2,11 @@
 //!
 //! Nothing is copied or pinned for a requester. A request that races with compaction gets an empty response and is repeated.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cluster::MemberId;
 use durable::stored::{self, ReadMessages, Span, Stored};
 use queue::QueueId;
 use replication::PeerRequest;
@@ -21,12 +23,16 @@ use crate::shards::Shards;
 
 /// A response has about this many bytes of messages, so that other traffic between the nodes is not delayed.
 const RESPONSE_BYTES: u64 = 1 << 20;
-/// Requests that are served at the same time. A slow connection must not block the requests of other nodes.
-const MAX_CONCURRENT_REQUESTS: usize = 16;
+/// The requests with data that are served at the same time. It bounds the memory of their responses.
+const MAX_CONCURRENT_REQUESTS: usize = 32;
+/// The same for one node; it exceeds what a node has in flight. A node on a slow link repeats its requests after a timeout, and must not
+/// take all permits. Its further requests get an empty response.
+const MAX_REQUESTS_PER_NODE: usize = 14;
 
 /// Runs for as long as the node does.
 pub(crate) async fn serve(shards: Arc<Shards>) {
     let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS));
+    let mut node_permits: BTreeMap<MemberId, Arc<Semaphore>> = BTreeMap::new();
     while let Some(incoming) = shards.peers().next_data_request().await {
         let of_consumer = match &incoming.request {
             PeerRequest::Fetch(body) => streams::protocol::Request::decode(body),
@@ -34,7 +40,16 @@ pub(crate) async fn serve(shards: Arc<Shards>) {
         };
         let permit = match &of_consumer {
             Some((_, request)) if !request.is_read() => None,
-            _ => Some(Arc::clone(&permits).acquire_owned().await),
+            _ => {
+                node_permits.retain(|_, permits| permits.available_permits() < MAX_REQUESTS_PER_NODE);
+                let of_node =
+                    node_permits.entry(incoming.from).or_insert_with(|| Semaphore::new(MAX_REQUESTS_PER_NODE).into());
+                let Ok(of_node) = Arc::clone(of_node).try_acquire_owned() else {
+                    shards.peers().respond(&incoming, Bytes::new()).await;
+                    continue;
+                };
+                Some((of_node, Arc::clone(&permits).acquire_owned().await))
+            }
         };
         let shards = Arc::clone(&shards);
         abort_on_panic::spawn(async move {
