@@ -153,7 +153,7 @@ impl Connection {
             Call::ExchangeCommandVersions(versions) => return self.exchange_versions(correlation, &versions),
             Call::StreamStats { stream } => return self.stream_stats(correlation, stream).await,
             Call::QueryPublisherSequence { reference, stream } => match self.readable(stream).await {
-                Ok(stream) if self.node.shards().is_remote_stream(&stream) => {
+                Ok(stream) if self.must_ask_leader(&stream) => {
                     match self.ask_leader(&stream, StreamLookup::PublishingId(reference.into())).await {
                         Ok(id) => number(Code::Ok, id.unwrap_or(0)),
                         Err(code) => number(code, 0),
@@ -167,7 +167,7 @@ impl Connection {
                 Err(code) => number(code, 0),
             },
             Call::QueryOffset { reference, stream } => match self.readable(stream).await {
-                Ok(stream) if self.node.shards().is_remote_stream(&stream) => {
+                Ok(stream) if self.must_ask_leader(&stream) => {
                     let stored = match self.client.offset_on_its_way(&stream, reference) {
                         Some(offset) => Ok(Some(offset)),
                         None => self.ask_leader(&stream, StreamLookup::StoredOffset(reference.into())).await,
@@ -212,7 +212,14 @@ impl Connection {
         has_passed && !self.node.shards().is_remote_stream(stream)
     }
 
-    /// Looks up a number in a stream of which this node has no replica. The publishes and offsets that this node has sent precede it.
+    /// Whether this node has no replica of a stream, or cannot [catch up](Self::catch_up) with its leader.
+    fn must_ask_leader(&self, stream: &QueueRecord) -> bool {
+        let is_follower = |shard| self.node.groups().leader(shard) != Some(self.node.peers().me());
+        self.node.shards().is_remote_stream(stream)
+            || self.node.alarms().is_disk_short() && stream.location.shard().is_some_and(is_follower)
+    }
+
+    /// Looks up a number at the leader of a stream. The publishes and offsets that this node has sent precede it.
     async fn ask_leader(&mut self, stream: &QueueRecord, lookup: StreamLookup) -> Result<Option<u64>, Code> {
         let ask = async {
             if !self.node.alarms().is_disk_short() {

@@ -117,6 +117,25 @@ fn a_follower_answers_with_what_the_leader_has_taken() {
 }
 
 #[test]
+fn a_lagging_follower_answers_with_the_numbers_of_the_leader_during_a_disk_alarm() {
+    let mut cluster = Cluster::start_with(&format!("{WITH_STREAMS}catch_up.max_rate = 1KiB\n"));
+    let mut client = StreamClient::open(cluster.node(0));
+    client.create("s");
+    cluster.is_whole();
+    cluster.stop(2);
+    client.publisher(1, "p", "s");
+    (1..=40).for_each(|number| client.publish(1, &[(number, &"m".repeat(100_000))]));
+    client.store_offset("app", "s", 5);
+    client.publish(1, &[(41, "m")]);
+    cluster.start_one(2);
+    cluster.node(2).ctl_ok(&["set_disk_free_limit", "1000000GB"]);
+    eventually("the alarm is set", || !cluster.node(2).ctl(&["check_local_alarms"]).status.success());
+    let mut client = StreamClient::open(cluster.node(2));
+    assert_eq!(client.number(&Call::QueryPublisherSequence { reference: "p", stream: "s" }), 41);
+    assert_eq!(client.number(&Call::QueryOffset { reference: "app", stream: "s" }), 5);
+}
+
+#[test]
 fn a_restart_of_a_stream_reaches_clients_of_all_nodes_and_keeps_its_messages() {
     let cluster = Cluster::start_with(WITH_STREAMS);
     let mut client = StreamClient::open(cluster.node(2));
