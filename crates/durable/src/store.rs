@@ -299,12 +299,7 @@ fn claim(fs: &dyn FileSystem, dir: &Path, accept_damage: bool) -> Result<(Box<dy
     storage::check_data_dir(dir).map_err(io("open", dir))?;
     fs.create_dir(dir).map_err(refusal("create", dir))?;
     let lock = fs.lock(&dir.join("lock")).map_err(refusal("lock", dir))?;
-    if has_marker(dir, ERASING)? {
-        finish_erasing(dir).map_err(io("empty", dir))?;
-    }
-    if has_marker(dir, RETIRING)? {
-        retire(dir).map_err(io("empty", dir))?;
-    }
+    finish_emptying(dir)?;
     // A node that serves clients must first cancel an interrupted reset, which needs its marker.
     has_marker(dir, LEAVING)?;
     rejoin::complete(dir)?;
@@ -333,6 +328,29 @@ fn claim(fs: &dyn FileSystem, dir: &Path, accept_damage: bool) -> Result<(Box<dy
         }
     };
     Ok((lock, identity))
+}
+
+/// Completes an interrupted [`erase`] or [`retire`]. Until then, [`is_unused`] can be wrong in either direction.
+///
+/// # Errors
+/// The directory is in use or cannot be written.
+pub fn complete_emptying(dir: &Path) -> Result<(), StorageError> {
+    if ![ERASING, RETIRING].iter().any(|name| dir.join(name).exists()) {
+        return Ok(());
+    }
+    let _lock = DiskFs.lock(&dir.join("lock")).map_err(refusal("lock", dir))?;
+    finish_emptying(dir)
+}
+
+/// The caller holds the lock of the directory.
+fn finish_emptying(dir: &Path) -> Result<(), StorageError> {
+    if has_marker(dir, ERASING)? {
+        finish_erasing(dir).map_err(io("empty", dir))?;
+    }
+    if has_marker(dir, RETIRING)? {
+        retire(dir).map_err(io("empty", dir))?;
+    }
+    Ok(())
 }
 
 /// The snapshots of a data directory, without its log. The lock is to be kept as long as they are used.

@@ -148,6 +148,7 @@ pub(crate) async fn run(
     });
     supervisor.reload_on_hangup()?;
     let life = async {
+        broker::complete_emptying(&supervisor.config.data_dir).context("the node cannot start")?;
         supervisor.give_up_wiped_identity().await?;
         if broker::is_leaving(&supervisor.config.data_dir) {
             supervisor.end_reset().await;

@@ -707,3 +707,14 @@ fn an_empty_majority_reports_a_corrupt_node_with_the_data() {
     let refusal = survivor.end().err().expect("no node can repair it");
     assert!(refusal.reason().contains("Keep this data directory"), "{}", refusal.reason());
 }
+
+#[test]
+fn a_node_that_was_killed_while_it_deleted_its_data_rejoins() {
+    let (_directory, mut nodes) = joined_nodes(true);
+    fill(&nodes[0], 3);
+    nodes[2].kill();
+    fs::write(nodes[2].data_dir().join("erasing"), "").expect("the directory is writable");
+    nodes[2].restart();
+    await_complete(&nodes[2], 3);
+    Wire::open(&nodes[2]).has_ready("q", 3);
+}

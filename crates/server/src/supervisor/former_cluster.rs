@@ -83,7 +83,11 @@ impl Supervisor {
     pub(crate) async fn prepare_empty_start(&self) -> anyhow::Result<()> {
         let (state, cluster) = (self.state.lock().await, &self.config.cluster);
         let expects_cluster = cluster.peers.len() > 1 || cluster.founder.is_some() || cluster.discovery.is_some();
-        if expects_cluster && matches!(*state, State::Stopped(_)) && broker::is_unused(&self.config.data_dir) {
+        if !matches!(*state, State::Stopped(_)) {
+            return Ok(());
+        }
+        broker::complete_emptying(&self.config.data_dir).context("the node cannot start")?;
+        if expects_cluster && broker::is_unused(&self.config.data_dir) {
             self.close_cli_listener().await;
             self.look_for_former_cluster().await?;
         }
