@@ -194,8 +194,8 @@ pub fn orphans(
             Ok::<(), StorageError>(())
         })?;
     }
-    if let Some(shard) = without_snapshot {
-        // No log or snapshot names these streams any more, so any rebuilt shard can take them.
+    if let Some(shard) = without_snapshot.or(store.has_lost_log_entries().then_some(ShardId(0))) {
+        // No log or snapshot names these streams any more, so any shard can take them.
         for id in store.streams().unrestored().into_iter().map(QueueId).filter(|&id| is_lost(id)) {
             found.entry(id).or_insert(Orphan { id, shard, name: None });
         }

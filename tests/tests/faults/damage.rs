@@ -12,7 +12,7 @@ use std::sync::OnceLock;
 
 use amq_protocol::protocol::{BasicProperties, confirm};
 use serde_json::Value;
-use warrenmq_tests::methods::{ack, channel_close, consume, publish, qos, queue_declare};
+use warrenmq_tests::methods::{ack, channel_close, consume, publish, qos, queue_declare, table};
 use warrenmq_tests::node::binary;
 use warrenmq_tests::random::{Random, fresh_seed, number_from};
 use warrenmq_tests::wire::Next;
@@ -594,5 +594,31 @@ fn random_damage_is_never_a_silent_loss() {
         };
         println!("WARRENMQ_DAMAGE_SEED={seed} WARRENMQ_DAMAGE_CASES=1: {} {damage:?}", file.display());
         println!("  {:?}", case(file, damage));
+    }
+}
+
+#[test]
+fn a_stream_whose_declaration_was_lost_with_the_whole_log_is_recreated() {
+    let text_argument = |name, value| table([(name, warrenmq_tests::methods::text(value))]);
+    let mut node = Node::start();
+    let mut client = Wire::open(&node);
+    client
+        .call(queue_declare("s").with(|m| (m.durable, m.arguments) = (true, text_argument("x-queue-type", "stream"))));
+    client.call(confirm::Select::default());
+    client.publish("", "s", "kept").all_confirmed(1..=1);
+    drop(client);
+    node.terminate();
+    node.wait();
+    fs::remove_dir_all(node.data_dir().join("log")).expect("the log exists");
+    let plain = node.setup().clone();
+    let mut accepting = plain.clone();
+    accepting.arguments.push("--accept-damage".into());
+    for setup in [accepting, plain] {
+        node.restart_as(setup).expect("it starts");
+        let (name, mut client) = (node.ctl_ok(&["list_queues", "-s", "name"]), Wire::open(&node));
+        assert!(name.starts_with("recovered-"), "{name}");
+        client.call(qos(1));
+        client.call(consume(name.trim(), "t").with(|m| m.arguments = text_argument("x-stream-offset", "first")));
+        assert_eq!(client.delivery().text(), "kept");
     }
 }

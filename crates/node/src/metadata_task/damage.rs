@@ -32,13 +32,15 @@ impl ReplicatedMetadata {
     pub(crate) fn pass_over_damage(&mut self) -> Result<(), StorageError> {
         let shards = Arc::clone(&self.shards);
         let store = shards.store();
-        let Some(status) = store.log().status(METADATA) else { return Ok(()) };
-        let mut lost = LostEntries { behind: status.last.max(self.state.applied), ..LostEntries::default() };
-        if self.state.applied < status.compacted.0 && status.compacted.0 > FIRST_INDEX {
-            lost.up_to = status.compacted.0;
+        // If the whole log is lost, streams still have their own files.
+        let (compacted, end) =
+            store.log().status(METADATA).map_or((Index(0), Index(0)), |it| (it.compacted.0, it.last));
+        let mut lost = LostEntries { behind: end.max(self.state.applied), ..LostEntries::default() };
+        if self.state.applied < compacted && compacted > FIRST_INDEX {
+            lost.up_to = compacted;
         }
-        let applied = self.state.applied.max(status.compacted.0);
-        for_each_entry(store.log(), METADATA, applied, status.last, |stored| {
+        let applied = self.state.applied.max(compacted);
+        for_each_entry(store.log(), METADATA, applied, end, |stored| {
             lost.between.extend(stored.lost.is_some().then_some(stored.index.0));
             Ok::<(), StorageError>(())
         })?;
@@ -60,7 +62,7 @@ impl ReplicatedMetadata {
         let mut orphans: BTreeMap<QueueId, Orphan> = orphans.into_iter().map(|orphan| (orphan.id, orphan)).collect();
         self.has_gaps = true;
         self.adopt(&mut orphans, applied);
-        for_each_entry(store.log(), METADATA, applied, status.last, |stored| {
+        for_each_entry(store.log(), METADATA, applied, end, |stored| {
             self.state.applied = stored.index;
             match &stored.lost {
                 Some(left) => self.pass_over(stored.index, left, &mut orphans),
