@@ -187,7 +187,10 @@ impl Membership {
         if nodes.get(&me) != Some(&self.peers.own_record()) {
             let others = nodes.iter().filter(|(member, _)| **member != me);
             let others = others.map(|(_, node)| (node.name.clone(), node.address.clone())).collect();
-            self.superseded_addresses.write().extend(superseded_addresses(self.peers.settings(), &others));
+            let superseded = superseded_addresses(self.peers.settings(), &others);
+            // This node's original can be running at its former address.
+            let former = nodes.get(&me).filter(|_| !superseded.is_empty()).map(|node| node.address.clone());
+            self.superseded_addresses.write().extend(superseded.into_iter().chain(former));
         }
         self.peers.set_members(nodes);
         self.awaited_replacements
