@@ -485,12 +485,10 @@ fn a_shard_with_a_frozen_and_a_stopped_voter_is_reported_and_gets_no_new_queues(
     let is_in_minority = || http.get("/api/queues/%2F/q0")["state"] == "minority";
     eventually("the queue is in a minority", is_in_minority);
     let mut client = Wire::open(node);
+    let names = Vec::from_iter((0..QUEUES).map(|number| format!("new{number}")));
+    names.iter().for_each(|name| _ = client.call(queue_declare(name).with(|m| m.durable = true)));
     client.call(confirm::Select::default());
-    for number in 0..QUEUES {
-        let name = format!("new{number}");
-        client.call(queue_declare(&name).with(|m| m.durable = true));
-        client.publish("", &name, "first");
-    }
+    names.iter().for_each(|name| _ = client.publish("", name, "first"));
     client.all_confirmed(1..=QUEUES as u64);
     let [frozen, stopped] = [0, 1].map(|voter| ["a", "b", "c", "d", "e"][voters[voter]]);
     let cause = format!("has no majority without the frozen disk of node {frozen}");
