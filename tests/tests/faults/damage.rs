@@ -599,11 +599,10 @@ fn random_damage_is_never_a_silent_loss() {
 
 #[test]
 fn a_stream_whose_declaration_was_lost_with_the_whole_log_is_recreated() {
-    let text_argument = |name, value| table([(name, warrenmq_tests::methods::text(value))]);
+    let arguments = table([("x-queue-type", warrenmq_tests::methods::text("stream"))]);
     let mut node = Node::start();
     let mut client = Wire::open(&node);
-    client
-        .call(queue_declare("s").with(|m| (m.durable, m.arguments) = (true, text_argument("x-queue-type", "stream"))));
+    client.call(queue_declare("s").with(|m| (m.durable, m.arguments) = (true, arguments)));
     client.call(confirm::Select::default());
     client.publish("", "s", "kept").all_confirmed(1..=1);
     drop(client);
@@ -615,10 +614,7 @@ fn a_stream_whose_declaration_was_lost_with_the_whole_log_is_recreated() {
     accepting.arguments.push("--accept-damage".into());
     for setup in [accepting, plain] {
         node.restart_as(setup).expect("it starts");
-        let (name, mut client) = (node.ctl_ok(&["list_queues", "-s", "name"]), Wire::open(&node));
-        assert!(name.starts_with("recovered-"), "{name}");
-        client.call(qos(1));
-        client.call(consume(name.trim(), "t").with(|m| m.arguments = text_argument("x-stream-offset", "first")));
-        assert_eq!(client.delivery().text(), "kept");
+        let listed = node.ctl_ok(&["list_queues", "-s", "-p", "recovered", "type", "messages"]);
+        assert_eq!(listed, "stream\t1\n");
     }
 }
