@@ -638,3 +638,19 @@ fn a_node_that_has_left_its_cluster_does_not_start_as_a_provisional_one() {
         assert_eq!(data.join("founded-on-empty-disk").exists(), !has_left);
     }
 }
+
+/// The clock of node `a` was a day ahead of the two other nodes.
+#[test]
+fn the_record_of_a_clock_lead_is_read() {
+    /// That clock shortly after the node's stop, in seconds since 1970.
+    const STOPPED_AT: i64 = 1_798_868_300;
+    let Some(clock) = FakeClock::new() else { return };
+    clock.set_error(STOPPED_AT - UNIX_EPOCH.elapsed().expect("a later time").as_secs().cast_signed());
+    let (directory, mut setup) = (tempfile::tempdir().expect("a temporary directory"), Setup::default());
+    unpack("clock-lead", "a", directory.path());
+    clock.install(&mut setup);
+    let mut recover = Command::new(warrenmq_tests::node::binary());
+    recover.args(["recover", "--dry-run", "--data-dir"]).arg(directory.path()).envs(setup.environment);
+    let report = String::from_utf8(recover.output().expect("it runs").stdout).expect("UTF-8");
+    assert!(report.contains("was 86399 seconds ahead"), "{report}");
+}
