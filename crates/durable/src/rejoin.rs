@@ -1,7 +1,7 @@
 //! Gives a data directory a new node ID, so that a node that has lost Raft state can rejoin its cluster as a new member.
 //!
 //! The log, the snapshots and the identity move to `quarantine-N`. Segments and streams stay, because they hold only
-//! committed messages, and the catch-up reuses them.
+//! committed messages, and the catch-up reuses them. They move too if they can belong to another history than the cluster's.
 //!
 //! The new files are written to `rejoin.new`. Renaming that directory to `rejoin` is the commit point. Before it, the stored
 //! data is unchanged. After it, the next start completes the switch before it reads any other file.
@@ -21,7 +21,9 @@ pub(crate) const QUARANTINE_PREFIX: &str = "quarantine-";
 pub(crate) const PENDING_REPAIR: &str = "repairing";
 /// The directories that belong to the old node ID.
 const RAFT_DIRECTORIES: [&str; 2] = ["log", "snapshots"];
-/// The name prefixes of the files that belong to it.
+/// The directories with messages. One moves to the quarantine if the staged files include a replacement.
+const MESSAGE_DIRECTORIES: [&str; 3] = ["segments", "streams", stream::STARTS_DIRECTORY];
+/// The name prefixes of the files that belong to the old node ID.
 const RAFT_FILES: [&str; 4] = ["shard-", "replica-", "incoming-", "identity"];
 /// The name prefixes of the log's preallocated files, which hold no data.
 const SPARE_LOG_FILES: [&str; 2] = ["free-", "reserve-"];
@@ -71,6 +73,16 @@ impl Rejoin {
         Snapshots::open(Arc::new(DiskFs), &self.staging_dir().join("snapshots"), self.node)
     }
 
+    /// Makes the switch also quarantine the segments and streams.
+    ///
+    /// # Errors
+    /// The staging directory cannot be written.
+    pub fn quarantine_messages(&self) -> Result<(), StorageError> {
+        let staging = self.staging_dir();
+        let created = MESSAGE_DIRECTORIES.iter().try_for_each(|name| fs::create_dir(staging.join(name)));
+        created.and_then(|()| DiskFs.sync_dir(&staging)).map_err(StorageError::io("create directories in", &staging))
+    }
+
     /// Switches to the new identity because of corruption in `file`. Returns the quarantine directory.
     ///
     /// # Errors
@@ -94,10 +106,13 @@ pub(crate) fn complete(dir: &Path) -> Result<(), StorageError> {
     let failed = || StorageError::io("move files in", dir);
     // The quarantine directory leaves `staged` first. From then on, the files in `dir` are the new ones.
     if let Some(name) = names(&staged).map_err(failed())?.into_iter().find(|it| it.starts_with(QUARANTINE_PREFIX)) {
-        if let (Some(old), Some(new)) = (Identity::load(&DiskFs, dir)?, Identity::load(&DiskFs, &staged)?) {
+        let is_replaced = |name: &str| MESSAGE_DIRECTORIES.contains(&name) && staged.join(name).exists();
+        if let (Some(old), Some(new)) = (Identity::load(&DiskFs, dir)?, Identity::load(&DiskFs, &staged)?)
+            && !is_replaced("segments")
+        {
             storage::segment::change_owner(&DiskFs, &dir.join("segments"), old.node, new.node)?;
         }
-        move_entries(dir, &staged.join(&name), is_raft_state).map_err(failed())?;
+        move_entries(dir, &staged.join(&name), |it| is_raft_state(it) || is_replaced(it)).map_err(failed())?;
         move_entries(&staged, dir, |it| it == name).map_err(failed())?;
     }
     move_entries(&staged, dir, |_| true).map_err(failed())?;

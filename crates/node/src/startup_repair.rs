@@ -14,6 +14,7 @@ use replication::{DataLoss, LogEnds, QuorumCheck, QuorumError, StartError};
 use storage::fs::Lock;
 use storage::{DiskFs, FileSystem, GroupId, Identity, Index, Log, Snapshots, StorageError};
 use tokio::time::{Instant, sleep};
+use topology::ShardId;
 
 use crate::Settings;
 
@@ -59,7 +60,8 @@ pub async fn repair(
     let log = log
         .inspect_err(|error| tracing::warn!(%error, "cannot compare the corrupt log with those of the other nodes"))
         .ok();
-    let ends = log.as_ref().map(log_ends).unwrap_or_default();
+    let mut ends = log.as_ref().map(log_ends).unwrap_or_default();
+    let is_comparable = include_snapshots(dir, &mut ends);
     let cluster = check.wait(settings.durable_shards, &ends, timeout).await?;
     let switch = || {
         let rejoin = Rejoin::begin(dir)?;
@@ -67,7 +69,13 @@ pub async fn repair(
             save_superseded_messages(dir, &log, &ends, cluster.superseded_groups())?;
         }
         cluster.store_joined(&rejoin.snapshots()?)?;
-        for shard in topology::ShardId::all(settings.durable_shards) {
+        if !is_comparable && cluster.has_restarted_peer() {
+            // In another history, the same queue IDs and sequence numbers name other messages.
+            rejoin.quarantine_messages()?;
+            let note = "its segments and streams are in the quarantine directory, because they cannot be compared with the cluster's";
+            return rejoin.commit(file, format!("{detail}; {note}"));
+        }
+        for shard in ShardId::all(settings.durable_shards) {
             shards::replica_snapshot::checkpoint_streams(&DiskFs, dir, &rejoin.staging_dir(), shard)?;
         }
         rejoin.commit(file, detail)
@@ -86,6 +94,23 @@ pub async fn repair(
 fn log_ends(log: &Log) -> LogEnds {
     let groups = log.groups().into_iter().filter(|group| group.0 < replication::INCOMING_GROUP_OFFSET);
     groups.filter_map(|group| Some((group, StoredEnd::read(log, group)?))).collect()
+}
+
+/// Marks the entries in the shards' snapshots as committed. Returns whether the log has them all, so that a comparison of the log also
+/// covers the segments and streams.
+fn include_snapshots(dir: &Path, ends: &mut LogEnds) -> bool {
+    let mut is_complete = ends.contains_key(&durable::METADATA);
+    for shard in ShardId::all(ShardId::MAX_COUNT) {
+        let Some(applied) = shards::replica_snapshot::applied_index(&DiskFs, dir, shard) else { continue };
+        match ends.get_mut(&durable::shard_group(shard)).filter(|end| applied <= end.last.index) {
+            Some(end) => {
+                end.committed.index = end.committed.index.max(applied);
+                end.committed.max_term = end.committed.max_term.max(end.last.max_term);
+            }
+            None => is_complete = false,
+        }
+    }
+    is_complete
 }
 
 /// Saves the messages that follow the last known commit in these groups, as a node with an intact log would.

@@ -143,6 +143,12 @@ pub fn checkpoint_streams(fs: &dyn FileSystem, from: &Path, to: &Path, shard_id:
     snapshot::store_at(fs, to, &checkpoint_path(to, shard_id), &bytes)
 }
 
+/// The last log index that the snapshot of a shard contains. `None` if it is missing or unreadable.
+#[must_use]
+pub fn applied_index(fs: &dyn FileSystem, dir: &Path, shard_id: ShardId) -> Option<u64> {
+    decode_parts(&storage::read_checksummed(fs, &path(dir, shard_id)).ok()?).map(|(_, _, applied, _)| applied)
+}
+
 /// Whether the log or a snapshot has any state of a shard, which can be a tombstone.
 pub fn has_stored_state(store: &Store, shard_id: ShardId) -> bool {
     let has_snapshot =

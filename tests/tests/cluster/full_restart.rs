@@ -142,8 +142,8 @@ fn a_late_node_keeps_such_a_message_after_the_others_have_compacted_their_logs()
     assert_keeps_second_message(&continue_without_the_newest_log(true));
 }
 
-#[test]
-fn a_corrupt_node_is_not_repaired_from_nodes_that_lack_its_committed_entries() {
+/// Node 0 is stopped, and has 40 large messages that the running nodes lack, because they were restored.
+fn restore_majority_from_running_copies() -> Cluster {
     let mut cluster = Cluster::start_with(CONFIG);
     publish(cluster.node(0), "first");
     cluster.is_whole();
@@ -162,6 +162,27 @@ fn a_corrupt_node_is_not_repaired_from_nodes_that_lack_its_committed_entries() {
     }
     cluster.begin_to_start(1);
     [2, 1].into_iter().for_each(|number| cluster.start_one(number));
+    cluster
+}
+
+#[test]
+fn a_node_without_its_log_does_not_reuse_the_segments_of_another_history() {
+    let mut cluster = restore_majority_from_running_copies();
+    (0..40).for_each(|_| publish(cluster.node(1), &"y".repeat(100_000)));
+    [1, 2].into_iter().for_each(|number| await_compaction(cluster.node(number)));
+    fs::remove_dir_all(data_dir(&cluster, 0).join("log")).expect("the log exists");
+    cluster.start_one(0);
+    cluster.is_whole();
+    eventually("the node leads the queue", || cluster.node(0).ctl(&["transfer_leadership", "q", "a"]).status.success());
+    let mut client = Wire::open(cluster.node(0));
+    let initials: String = std::iter::from_fn(|| client.take_text("q")?.chars().next()).collect();
+    assert_eq!(initials, format!("f{}", "y".repeat(40)));
+    assert!(!files(&data_dir(&cluster, 0).join("quarantine-1/segments"), ".segment").is_empty());
+}
+
+#[test]
+fn a_corrupt_node_is_not_repaired_from_nodes_that_lack_its_committed_entries() {
+    let cluster = restore_majority_from_running_copies();
     flip(&newest_log_file(&data_dir(&cluster, 0)), 20);
     let refusal = Node::try_start(cluster.setup(0).clone()).err().expect("it has the only copy");
     assert!(refusal.reason().contains("committed data that the other nodes lack"), "{}", refusal.reason());

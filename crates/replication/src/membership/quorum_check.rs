@@ -90,9 +90,16 @@ pub struct HealthyCluster {
     id: Id,
     contacts: Contacts,
     superseded: Vec<GroupId>,
+    has_restarted_peer: bool,
 }
 
 impl HealthyCluster {
+    /// Whether a peer has restarted since the member last ran. Only then can it run on an older copy of its data.
+    #[must_use]
+    pub fn has_restarted_peer(&self) -> bool {
+        self.has_restarted_peer
+    }
+
     /// The groups in which the member's last entries may have been committed, although the leader lacks them.
     #[must_use]
     pub fn superseded_groups(&self) -> &[GroupId] {
@@ -236,9 +243,15 @@ impl QuorumCheck {
             return Err(QuorumError::NoQuorum);
         }
         // Without a restart, no peer can have lost an entry that it has acknowledged.
-        let superseded = groups.range(SUPERSEDED_FLAG..DIVERGED_FLAG).filter(|_| self.histories.has_restarted_peer());
+        let has_restarted_peer = self.histories.has_restarted_peer();
+        let superseded = groups.range(SUPERSEDED_FLAG..DIVERGED_FLAG).filter(|_| has_restarted_peer);
         let superseded = superseded.map(|group| GroupId(group - SUPERSEDED_FLAG)).collect();
-        Ok(HealthyCluster { id, contacts: self.addresses.clone().into_iter().collect(), superseded })
+        Ok(HealthyCluster {
+            id,
+            contacts: self.addresses.clone().into_iter().collect(),
+            superseded,
+            has_restarted_peer,
+        })
     }
 }
 
