@@ -366,3 +366,27 @@ fn recover_refuses_until_a_clock_that_was_ahead_is_corrected() {
     cluster.start_one(0);
     check(cluster.node(0));
 }
+
+#[test]
+fn a_copy_from_before_the_other_members_does_not_pass_on_its_wrong_time() {
+    let Some(clock) = FakeClock::new() else { return };
+    let (mut cluster, directory) = (Cluster::empty(), tempfile::tempdir().expect("a temporary directory"));
+    cluster.start_single("a");
+    let (original, copy) = (cluster.node(0).data_dir(), directory.path().join("a"));
+    cluster.stop(0);
+    crate::one_history::copy(&original, &copy);
+    cluster.start_one(0);
+    ["b", "c"].into_iter().for_each(|name| crate::scaling::join(&mut cluster, name, "", 0));
+    eventually("all nodes have the data", || cluster.status(0).matches("has all data").count() == 3);
+    fill(cluster.node(0));
+    eventually("all nodes have the data", || cluster.status(0).matches("has all data").count() == 3);
+    (0..3).for_each(|number| cluster.kill(number));
+    let mut outdated = Setup { data_dir: Some(copy), ..cluster.setup(0).clone() };
+    clock.set_error(DAY_SECONDS);
+    clock.install(&mut outdated);
+    let _outdated = Node::start_as(outdated);
+    cluster.begin_to_start(1);
+    [2, 1].into_iter().for_each(|number| cluster.start_one(number));
+    await_expiry(cluster.node(1), 1);
+    check(cluster.node(1));
+}

@@ -206,9 +206,11 @@ impl ClusterTime {
     pub(crate) fn report_clock(&self, member: MemberId, sent_ms: u64) {
         // After a pause, the request can arrive before any update has noticed that the cluster time has stopped.
         self.update_time();
+        // A copy from before the other members has agreed on its time without them.
+        let is_member = self.groups.view(METADATA).is_some_and(|view| view.configuration.contains(member));
         let report = {
             let agreement = &self.state.lock().agreement;
-            let confirmed_ms = agreement.is_confirmed().then(clock::now_ms);
+            let confirmed_ms = (is_member && agreement.is_confirmed()).then(clock::now_ms);
             ClockReport {
                 sent_ms,
                 system_ms: clock::system_ms(),
