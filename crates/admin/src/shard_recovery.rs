@@ -229,14 +229,22 @@ impl Admin {
         format!("{text} {}", self.queues_in_shard(shard, MAX_NAMED_QUEUES).1)
     }
 
-    /// The number of a shard's queues, and a sentence that names up to `limit` of them.
+    /// The number of a shard's queues and delayed exchanges, and a sentence that names up to `limit` of them.
     pub(crate) fn queues_in_shard(&self, shard: ShardId, limit: usize) -> (usize, String) {
         let (mut named, mut count) = (Vec::new(), 0);
         for vhost in self.node.directory().vhosts() {
-            for queue in vhost.read().queues().filter(|queue| queue.location.shard() == Some(shard)) {
+            let topology = vhost.read();
+            for queue in
+                topology.queues().chain(topology.first_delays()).filter(|it| it.location.shard() == Some(shard))
+            {
                 count += 1;
                 if named.len() < limit {
-                    named.push(format!("'{}' in vhost '{}'", queue.name.escape_debug(), vhost.name().escape_debug()));
+                    let kind = if queue.delays.is_some() { "the delayed messages of exchange " } else { "" };
+                    named.push(format!(
+                        "{kind}'{}' in vhost '{}'",
+                        queue.name.escape_debug(),
+                        vhost.name().escape_debug()
+                    ));
                 }
             }
         }
