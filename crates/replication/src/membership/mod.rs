@@ -61,6 +61,16 @@ pub enum Dismissal {
     CopyOf(String),
 }
 
+/// How the addresses to which this node connects differ from those of the members.
+#[derive(Default)]
+struct AddressOverrides {
+    /// The addresses of the members that a recovery has removed in this run, by name, until they are members again. A replacement without
+    /// a node list learns of the cluster only when it is contacted.
+    awaited_replacements: BTreeMap<Box<str>, Box<str>>,
+    /// The stored addresses to which this run does not connect. The set only grows, because the members are renamed one at a time.
+    superseded: BTreeSet<Box<str>>,
+}
+
 /// This node's membership of its cluster.
 pub struct Membership {
     peers: Arc<Peers>,
@@ -71,11 +81,7 @@ pub struct Membership {
     move_guard: MoveGuard,
     /// The names of the members that a recovery has removed.
     former_members: RwLock<BTreeSet<String>>,
-    /// The addresses of those that a recovery has removed in this run, by name, until they are members again. A replacement without a node
-    /// list learns of the cluster only when it is contacted.
-    awaited_replacements: RwLock<BTreeMap<Box<str>, Box<str>>>,
-    /// The stored addresses to which this run does not connect. The set only grows, because the members are renamed one at a time.
-    superseded_addresses: RwLock<BTreeSet<Box<str>>>,
+    addresses: RwLock<AddressOverrides>,
     /// `None` until this node's metadata is current.
     rules: RwLock<Option<Rules>>,
     /// The members that have been down for so long that other nodes get their votes.
@@ -114,15 +120,15 @@ impl Membership {
         let formation = StoredFormation::load(peers.settings(), peers.node_id(), snapshots.clone())?;
         // A joining node has not moved. It knows its cluster only by its contacts.
         let contacts = if groups.has_entries(durable::METADATA) { formation.contacts() } else { Vec::new() };
+        let superseded = superseded_addresses(peers.settings(), &contacts);
         Ok(Self {
             formation,
-            superseded_addresses: RwLock::new(superseded_addresses(peers.settings(), &contacts)),
+            addresses: RwLock::new(AddressOverrides { superseded, ..AddressOverrides::default() }),
             restart_guard: RestartGuard::new(Arc::clone(&groups), store),
             peers,
             groups,
             move_guard: MoveGuard::default(),
             former_members: RwLock::default(),
-            awaited_replacements: RwLock::default(),
             rules: RwLock::default(),
             lost: RwLock::default(),
             shard_map: Mutex::default(),
@@ -190,11 +196,12 @@ impl Membership {
             let superseded = superseded_addresses(self.peers.settings(), &others);
             // This node's original can be running at its former address.
             let former = nodes.get(&me).filter(|_| !superseded.is_empty()).map(|node| node.address.clone());
-            self.superseded_addresses.write().extend(superseded.into_iter().chain(former));
+            self.addresses.write().superseded.extend(superseded.into_iter().chain(former));
         }
         self.peers.set_members(nodes);
-        self.awaited_replacements
+        self.addresses
             .write()
+            .awaited_replacements
             .retain(|name, address| nodes.values().all(|node| node.name != *name && node.address != *address));
         self.members_changed.notify_one();
         self.update_placement();
@@ -226,9 +233,9 @@ impl Membership {
             nodes.values().map(|node| (node.name.clone(), node.address.clone())).collect()
         };
         if self.peers.now() < REPLACEMENT_TIMEOUT {
-            neighbours.extend(self.awaited_replacements.read().clone());
+            neighbours.extend(self.addresses.read().awaited_replacements.clone());
         }
-        let superseded = self.superseded_addresses.read();
+        let superseded = &self.addresses.read().superseded;
         neighbours.retain(|_, address| !address.is_empty() && !superseded.contains(address));
         // A configured address overrides the one that a node announces.
         let configured = self.peers.settings().peers.iter();
@@ -239,7 +246,7 @@ impl Membership {
 
     /// Whether the configured node list has replaced this stored address.
     pub fn is_superseded(&self, address: &str) -> bool {
-        self.superseded_addresses.read().contains(address)
+        self.addresses.read().superseded.contains(address)
     }
 
     /// The number of running nodes, including this one, that have not received the cluster's metadata. They cannot vote.
@@ -400,7 +407,7 @@ impl Membership {
 
     /// Stops contacting a former member whose address has a node of another cluster.
     pub(crate) fn stop_awaiting_replacement(&self, name: &str) {
-        self.awaited_replacements.write().remove(name);
+        self.addresses.write().awaited_replacements.remove(name);
     }
 
     /// Sets the names of the members that recoveries have removed.
@@ -414,7 +421,7 @@ impl Membership {
     /// The record cannot be written. The next start repeats the recovery.
     pub fn end_recovery(&self, mut former_neighbours: BTreeMap<Box<str>, Box<str>>) -> Result<(), StorageError> {
         former_neighbours.retain(|_, address| **address != self.peers.settings().address);
-        *self.awaited_replacements.write() = former_neighbours;
+        self.addresses.write().awaited_replacements = former_neighbours;
         self.members_changed.notify_one();
         self.formation.end_recovery()?;
         self.update_placement();
