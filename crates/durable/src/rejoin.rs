@@ -179,6 +179,12 @@ impl PendingRepair {
         Some(Self { quarantine, file: lines.next()?.into(), detail: lines.next()?.to_owned() })
     }
 
+    /// The node ID from before the repair, unless the quarantine has been deleted.
+    #[must_use]
+    pub fn former_node(&self, fs: &dyn FileSystem, dir: &Path) -> Option<[u8; 16]> {
+        Some(Identity::load(fs, &quarantine_path(dir, self.quarantine)).ok()??.node)
+    }
+
     /// Prunes the quarantined log, and deletes the record.
     ///
     /// # Errors

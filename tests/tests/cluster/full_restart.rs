@@ -279,6 +279,21 @@ fn all_nodes_can_change_their_names_and_addresses_at_once() {
     Wire::open(cluster.node(2)).has_ready("q", 2);
 }
 
+#[test]
+fn a_node_that_is_repaired_under_a_new_name_replaces_its_former_member() {
+    let mut cluster = Cluster::start();
+    publish(cluster.node(0), "first");
+    cluster.is_whole();
+    cluster.stop(2);
+    cluster.rename(2, "z");
+    flip(&newest_log_file(&data_dir(&cluster, 2)), 20);
+    cluster.start_one(2);
+    eventually("the cluster has three members", || {
+        let status = cluster.status(0);
+        status.starts_with("\n\na\nb\nz\n") && status.matches("has all data").count() == 3
+    });
+}
+
 /// Begins to start four nodes. Of them, only node 0 has the messages that `fill` publishes. Node 4 stays down.
 fn restart_four_of_five_with_a_restored_node(cluster: &mut Cluster, fill: impl FnOnce(&Node)) {
     eventually("all nodes have the data", || cluster.status(0).matches("has all data").count() == 5);

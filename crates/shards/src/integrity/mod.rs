@@ -8,7 +8,10 @@ mod stream_repair;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cluster::MemberId;
 use durable::rejoin::PendingRepair;
+use inboxes::MetadataInput;
+use metadata::{Change, ClusterOp};
 use runtime::abort_on_panic;
 
 use crate::context::blocking;
@@ -39,6 +42,9 @@ pub fn start_integrity_tasks(shards: &Arc<Shards>) {
 /// Reports the repair when this node has its role in every Raft group. It gets a role only with the group's data.
 async fn finish_startup_repair(shards: Arc<Shards>, pending: PendingRepair) {
     let (membership, me) = (shards.membership(), shards.peers().me());
+    if let Some(former) = pending.former_node(&**shards.store().fs(), shards.store().dir()) {
+        remove_former_member(&shards, MemberId::of(former)).await;
+    }
     let is_complete = || membership.nodes().iter().any(|node| node.member == me && node.has_assigned_roles);
     while shards.groups().view(durable::METADATA).is_none() || !is_complete() {
         tokio::time::sleep(STARTUP_REPAIR_POLL_INTERVAL).await;
@@ -48,6 +54,22 @@ async fn finish_startup_repair(shards: Arc<Shards>, pending: PendingRepair) {
         tracing::warn!(%error, "cannot delete quarantined write-ahead log files; the next start tries again");
     }
     shards.integrity().resolved(&Subject::Startup);
+}
+
+/// Removes the member that this node was before its repair. The metadata leader does that by itself only if the name is the same.
+async fn remove_former_member(shards: &Shards, former: MemberId) {
+    let is_member = |member| shards.peers().members().contains(&member);
+    while !is_member(shards.peers().me()) {
+        tokio::time::sleep(STARTUP_REPAIR_POLL_INTERVAL).await;
+    }
+    if is_member(former) {
+        let change = Change { vhost: "".into(), op: ClusterOp::RemoveNode { member: former.raw() }.into() };
+        shards.groups().metadata().send(MetadataInput::Change { change, reply_to: None });
+    }
+    // The record of the repair must outlast the member, so that a restart repeats the request.
+    while is_member(former) {
+        tokio::time::sleep(STARTUP_REPAIR_POLL_INTERVAL).await;
+    }
 }
 
 /// Whether this node can repair a subject. Messages and stream chunks need another replica.
