@@ -97,8 +97,8 @@ impl Node {
 
     /// Records the peers with a `full` log and those with a `frozen` disk. Call it periodically while there are any.
     pub fn note_blocked_peers(&mut self, full: &BTreeSet<MemberId>, frozen: BTreeSet<MemberId>, now: Duration) {
-        self.blocked_peers.extend(full.union(&frozen));
-        (self.blocked_peer_at, self.frozen_peers) = (Some(now), frozen);
+        self.blocked_peers.extend(full.union(&frozen).map(|peer| (*peer, now)));
+        self.frozen_peers = frozen;
     }
 
     /// Whether a peer has reported a frozen disk. It still answers heartbeats, but no majority can rely on it.
@@ -108,17 +108,14 @@ impl Node {
 
     /// Whether a peer could lead, except that its disk is slow. A blocked peer reports a stall too, and could not store its vote.
     fn is_only_slow(&self, peer: MemberId) -> bool {
-        !self.blocked_peers.contains(&peer)
+        !self.blocked_peers.contains_key(&peer)
             && !self.peers.is_draining(peer)
             && self.peers.stalled().any(|it| it == peer)
     }
 
     pub(super) fn watch_disk(&mut self, now: Duration) {
-        self.blocked_peer_at.take_if(|at| now.saturating_sub(*at) > self.config.recovered_after);
-        if self.blocked_peer_at.is_none() {
-            self.blocked_peers.clear();
-            self.frozen_peers.clear();
-        }
+        self.blocked_peers.retain(|_, at| now.saturating_sub(*at) <= self.config.recovered_after);
+        self.frozen_peers.retain(|peer| self.blocked_peers.contains_key(peer));
         let (mut is_full, mut late_by) = (false, Duration::ZERO);
         for group in self.groups.values_mut().map(Mutex::get_mut) {
             is_full |= group.is_blocked();

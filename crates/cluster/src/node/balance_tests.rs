@@ -30,3 +30,15 @@ fn a_frozen_leader_yields_to_a_slow_voter_while_another_voter_is_frozen() {
     cluster.run();
     assert!(![member(first), frozen].contains(&member(leader(&cluster))));
 }
+
+#[test]
+fn a_peer_that_has_recovered_is_no_longer_blocked_while_another_stays_frozen() {
+    let mut cluster = Cluster::with_voters(3);
+    cluster.run();
+    let (node, start, [recovered, frozen]) = (&mut cluster.nodes[0], cluster.now, [1, 2].map(member));
+    node.note_blocked_peers(&BTreeSet::new(), BTreeSet::from([recovered, frozen]), start);
+    let later = start + node.config.recovered_after * 2;
+    node.note_blocked_peers(&BTreeSet::new(), BTreeSet::from([frozen]), later);
+    node.watch_disk(later);
+    assert_eq!(Vec::from_iter(node.blocked_peers.keys().copied()), [frozen]);
+}

@@ -133,11 +133,9 @@ pub struct Node {
     avoids_leadership: bool,
     /// When the disk was last found stalled. `None` after it has recovered.
     stalled_at: Option<Duration>,
-    /// The last call of [`Node::note_blocked_peers`]. `None` after all peers have recovered.
-    blocked_peer_at: Option<Duration>,
-    /// The peers that have had a full log or a frozen disk since `blocked_peer_at` was last `None`.
-    blocked_peers: BTreeSet<MemberId>,
-    /// The peers with a frozen disk, as of `blocked_peer_at`.
+    /// When each peer last had a full log or a frozen disk. A peer leaves it after `recovered_after`.
+    blocked_peers: BTreeMap<MemberId, Duration>,
+    /// The peers with a frozen disk, as of the last call of [`Node::note_blocked_peers`].
     frozen_peers: BTreeSet<MemberId>,
     /// A write is so overdue that it may never complete.
     is_frozen: bool,
@@ -191,8 +189,7 @@ impl Node {
             is_starting: false,
             avoids_leadership: false,
             stalled_at: None,
-            blocked_peer_at: None,
-            blocked_peers: BTreeSet::new(),
+            blocked_peers: BTreeMap::new(),
             frozen_peers: BTreeSet::new(),
             is_frozen: false,
             clock_outliers: BTreeSet::new(),
