@@ -521,3 +521,19 @@ fn a_listed_node_that_has_lost_its_data_only_joins_an_existing_cluster() {
     cluster.start_missing();
     cluster.is_whole();
 }
+
+#[test]
+fn a_new_node_joins_although_its_list_lacks_the_metadata_leader() {
+    let cluster = Cluster::start();
+    cluster.is_whole();
+    cluster.node(0).ctl_ok(&["drain"]);
+    let (directory, address) =
+        (tempfile::tempdir().expect("a directory"), warrenmq_tests::cluster::free_address().to_string());
+    let mut setup = warrenmq_tests::Setup { data_dir: Some(directory.path().join("d")), ..cluster.setup(0).clone() };
+    let peers = format!("a={},d={address}", cluster.address(0));
+    for (option, value) in [("--node-name", "d"), ("--cluster-listen", &address), ("--peers", &peers)] {
+        let at = setup.arguments.iter().position(|word| word == option).expect("each node has the option");
+        setup.arguments[at + 1] = value.into();
+    }
+    warrenmq_tests::Node::start_as(setup).ctl_ok(&["await_online_nodes", "4"]);
+}

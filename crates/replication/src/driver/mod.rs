@@ -257,9 +257,10 @@ impl Driver {
                 }
             }
             NodeMessage::Nodes(nodes) => {
-                if let Some((_, address)) = nodes.into_iter().next() {
-                    peers.update(from, |peer| peer.address = address);
+                if let Some((_, address)) = nodes.first() {
+                    peers.update(from, |peer| peer.address.clone_from(address));
                 }
+                membership.introduction_received(from, nodes);
             }
             NodeMessage::Request { number, request: PeerRequest::Quorum(body) } => {
                 let formation = membership.formation();

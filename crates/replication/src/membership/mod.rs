@@ -34,7 +34,7 @@ use self::outlived_recovery::OutlivedRecovery;
 pub use self::placement::ClusterNode;
 use self::restart_guard::RestartGuard;
 pub use self::shard_map::ShardMap;
-use self::stored_formation::StoredFormation;
+use self::stored_formation::{Contacts, StoredFormation};
 use self::superseded_addresses::superseded_addresses;
 use crate::former_cluster::FormerCluster;
 use crate::groups::Groups;
@@ -69,6 +69,9 @@ struct AddressOverrides {
     awaited_replacements: BTreeMap<Box<str>, Box<str>>,
     /// The stored addresses to which this run does not connect. The set only grows, because the members are renamed one at a time.
     superseded: BTreeSet<Box<str>>,
+    /// The node lists that peers have sent while this node had no metadata. Only the metadata leader can admit it, and its own list may
+    /// lack that node.
+    introductions: BTreeMap<MemberId, Contacts>,
 }
 
 /// This node's membership of its cluster.
@@ -226,9 +229,9 @@ impl Membership {
 
     /// The names and addresses of the nodes that this node connects to.
     pub fn neighbours(&self) -> BTreeMap<Box<str>, Box<str>> {
-        let nodes = self.peers.member_records();
+        let nodes = self.peers.member_records().clone();
         let mut neighbours: BTreeMap<Box<str>, Box<str>> = if nodes.is_empty() {
-            self.formation.contacts().into_iter().collect()
+            self.introduced_nodes().into_iter().chain(self.formation.contacts()).collect()
         } else {
             nodes.values().map(|node| (node.name.clone(), node.address.clone())).collect()
         };
@@ -242,6 +245,25 @@ impl Membership {
         neighbours.extend(configured.map(|(name, address)| (name.as_str().into(), address.as_str().into())));
         neighbours.remove(self.peers.settings().name.as_str());
         neighbours
+    }
+
+    /// Takes the node list of a new link.
+    pub(crate) fn introduction_received(&self, from: MemberId, nodes: Contacts) {
+        let (is_joining, connected) = (!self.groups.has_entries(durable::METADATA), self.peers.connected());
+        let introductions = &mut self.addresses.write().introductions;
+        introductions.retain(|member, _| is_joining && connected.contains(member));
+        if is_joining {
+            introductions.insert(from, nodes);
+        }
+    }
+
+    /// The nodes that the connected members of this node's cluster have named.
+    fn introduced_nodes(&self) -> Contacts {
+        let cluster = Some(self.formation.cluster_id());
+        let members =
+            self.peers.list().into_iter().filter(|peer| peer.is_up && peer.has_data && peer.cluster == cluster);
+        let introductions = &self.addresses.read().introductions;
+        members.filter_map(|peer| introductions.get(&peer.member)).flatten().cloned().collect()
     }
 
     /// Whether the configured node list has replaced this stored address.
