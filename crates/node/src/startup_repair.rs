@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::StoredEnd;
+use cluster::{MemberId, StoredEnd};
 use durable::rejoin::{PendingRepair, Rejoin};
 use replication::{DataLoss, LogEnds, QuorumCheck, QuorumError, StartError};
 use storage::fs::Lock;
@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep};
 use topology::ShardId;
 
 use crate::Settings;
+use crate::metadata_task::state::salvaged_nodes;
 
 /// A request that is in progress can keep the stopped broker, and so its lock, for a short time.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -43,9 +44,10 @@ pub async fn repair(
     let stored = Identity::load(&DiskFs, dir).ok().flatten();
     let Some(identity) = stored.or_else(|| Identity::of_log(&DiskFs, &dir.join("log"))) else { return Ok(false) };
     let snapshots = Snapshots::open(Arc::new(DiskFs), &dir.join("snapshots"), identity.node);
-    let Some(check) = QuorumCheck::new(own, identity.node, &snapshots.map_err(StartError::from)?) else {
-        return Ok(false);
-    };
+    let snapshots = snapshots.map_err(StartError::from)?;
+    let Some(check) = QuorumCheck::new(own, identity.node, &snapshots) else { return Ok(false) };
+    let others = salvaged_nodes(&snapshots, dir).into_iter().filter(|(id, _)| *id != MemberId::of(identity.node).raw());
+    let check = check.with_members(others.map(|(_, node)| (node.name, node.address)).collect());
     let (file, detail) = match loss {
         DataLoss::File(damage) => (damage.file.clone(), format!("{} (at byte {})", damage.lost, damage.offset)),
         DataLoss::Group(detail) => (dir.clone(), detail.clone()),

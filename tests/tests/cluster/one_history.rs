@@ -678,17 +678,24 @@ fn an_empty_majority_without_a_node_list_reports_the_node_with_the_data() {
     let (_directory, mut nodes) = joined_nodes(true);
     fill(&nodes[0], 3);
     nodes.iter_mut().for_each(Node::kill);
-    for node in &mut nodes[..2] {
+    for node in &mut nodes[1..] {
         fs::remove_dir_all(node.data_dir()).expect("the directory exists");
         node.restart();
     }
-    let address = nodes[0].setup().arguments[3].to_string_lossy().into_owned();
-    nodes[1].ctl_ok(&["join_cluster", &address]);
-    await_complete(&nodes[0], 2);
-    let survivor = Starting::begin(nodes[2].setup().clone());
-    nodes[..2].iter().for_each(|node| await_split(node, "node2@localhost"));
+    let address = nodes[1].setup().arguments[3].to_string_lossy().into_owned();
+    nodes[2].ctl_ok(&["join_cluster", &address]);
+    await_complete(&nodes[1], 2);
+    let survivor = Starting::begin(nodes[0].setup().clone());
+    nodes[1..].iter().for_each(|node| await_split(node, "node0@localhost"));
     survivor.ctl(&["shutdown"]);
     assert!(survivor.end().is_err(), "it has no majority");
+
+    // A corrupt founder has the addresses only in its metadata.
+    catch_up_and_repair::flip(&catch_up_and_repair::newest_log_file(&nodes[0].data_dir()), 20);
+    let mut corrupt = nodes[0].setup().clone();
+    corrupt.config.get_or_insert_default().push_str("cluster_formation.discovery_retry_limit = 2\n");
+    let refusal = Node::try_start(corrupt).err().expect("no node can repair it");
+    assert!(refusal.reason().contains("Keep this data directory"), "{}", refusal.reason());
 }
 
 #[test]

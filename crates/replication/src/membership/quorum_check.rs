@@ -156,6 +156,15 @@ impl QuorumCheck {
         has_peers.then(|| Self { own: own.clone(), member, cluster, histories, addresses })
     }
 
+    /// Also asks the members that the node's metadata names. A founder without a node list knows no other addresses.
+    #[must_use]
+    pub fn with_members(mut self, mut members: Vec<(Box<str>, Box<str>)>) -> Self {
+        let superseded = superseded_addresses(&self.own, &members);
+        members.retain(|(_, address)| !address.is_empty() && !superseded.contains(address));
+        self.add_addresses(members);
+        self
+    }
+
     /// Whether the node has been connected to a peer. It has had a log since then.
     #[must_use]
     pub fn has_met_peers(node: Id, snapshots: &Snapshots) -> bool {
