@@ -124,6 +124,8 @@ pub struct QuorumCheck {
     histories: RunHistories,
     /// Addresses by node name.
     addresses: BTreeMap<Box<str>, Box<str>>,
+    /// The members in the node's metadata. Their addresses can be outdated, so they count only for names that `addresses` lacks.
+    stored_members: Contacts,
 }
 
 struct Response {
@@ -153,7 +155,7 @@ impl QuorumCheck {
         addresses.extend(own.peers.iter().map(|(name, address)| (name.as_str().into(), address.as_str().into())));
         addresses.remove(own.name.as_str());
         let has_peers = !addresses.is_empty() || histories.knows_peers();
-        has_peers.then(|| Self { own: own.clone(), member, cluster, histories, addresses })
+        has_peers.then(|| Self { own: own.clone(), member, cluster, histories, addresses, stored_members: Vec::new() })
     }
 
     /// Also asks the members that the node's metadata names. A founder without a node list knows no other addresses.
@@ -161,7 +163,7 @@ impl QuorumCheck {
     pub fn with_members(mut self, mut members: Vec<(Box<str>, Box<str>)>) -> Self {
         let superseded = superseded_addresses(&self.own, &members);
         members.retain(|(_, address)| !address.is_empty() && !superseded.contains(address));
-        self.add_addresses(members);
+        self.stored_members = members;
         self
     }
 
@@ -198,7 +200,8 @@ impl QuorumCheck {
         let mut is_listening = true;
         loop {
             let mut requests = JoinSet::new();
-            for address in self.addresses.values() {
+            let stored = self.stored_members.iter().filter(|(name, _)| !self.addresses.contains_key(name));
+            for address in self.addresses.values().chain(stored.map(|(_, address)| address)) {
                 let request = request(credentials.clone(), local.clone(), address.to_string(), body.clone());
                 requests.spawn(timeout(HANDSHAKE_TIMEOUT, request));
             }
