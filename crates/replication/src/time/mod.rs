@@ -208,9 +208,10 @@ impl ClusterTime {
         self.update_time();
         // A copy from before the other members has agreed on its time without them.
         let is_member = self.groups.view(METADATA).is_some_and(|view| view.configuration.contains(member));
+        let is_joining = self.peers.list().iter().any(|it| it.member == member && it.has_announced() && !it.has_data);
         let report = {
             let agreement = &self.state.lock().agreement;
-            let confirmed_ms = (is_member && agreement.is_confirmed()).then(clock::now_ms);
+            let confirmed_ms = ((is_member || is_joining) && agreement.is_confirmed()).then(clock::now_ms);
             ClockReport {
                 sent_ms,
                 system_ms: clock::system_ms(),
