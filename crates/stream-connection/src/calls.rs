@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use amqp::{AMQPValue, FieldTable, Name};
+use inboxes::FeatureLevel;
 use metadata::Vhost;
 use queue::QueueId;
 use session::{Client, ErrorKind, QueueSpec, Refusal};
@@ -172,7 +173,12 @@ impl Connection {
                         Some(offset) => Ok(Some(offset)),
                         None => self.ask_leader(&stream, StreamLookup::StoredOffset(reference.into())).await,
                     };
-                    match stored {
+                    // An older offset only repeats messages.
+                    let local = || {
+                        let has_replica = !self.node.shards().is_remote_stream(&stream);
+                        has_replica.then(|| self.node.shards().stream(&stream).stored_offset(reference))?
+                    };
+                    match stored.or_else(|code| local().map(Some).ok_or(code)) {
                         Ok(Some(offset)) => number(Code::Ok, offset),
                         Ok(None) => number(Code::NoOffset, 0),
                         Err(code) => number(code, 0),
@@ -214,7 +220,12 @@ impl Connection {
 
     /// Whether this node has no replica of a stream, or cannot [catch up](Self::catch_up) with its leader.
     fn must_ask_leader(&self, stream: &QueueRecord) -> bool {
-        let is_follower = |shard| self.node.groups().leader(shard) != Some(self.node.peers().me());
+        let peers = self.node.peers();
+        // Earlier releases answer no lookup.
+        let is_follower = |shard| {
+            let leader = self.node.groups().leader(shard);
+            leader.is_none_or(|it| it != peers.me() && peers.peer_supports(it, FeatureLevel::PARTIAL_REPLICATION))
+        };
         self.node.shards().is_remote_stream(stream)
             || self.node.alarms().is_disk_short() && stream.location.shard().is_some_and(is_follower)
     }
