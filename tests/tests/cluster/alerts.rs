@@ -40,7 +40,8 @@ fn scrape_until(node: &Node, text: &str) -> String {
     let (http, mut metrics) = (Http::told(node, "metrics for Prometheus"), String::new());
     eventually(text, || {
         metrics = http.ask("GET", "/metrics", "").body;
-        metrics.contains(text)
+        // A check repeats the scrape for hours, and a starting node does not know the targets of its shards yet.
+        metrics.contains(text) && metrics.contains("\nwarrenmq_shard_moves_pending 0")
     });
     metrics
 }
