@@ -305,6 +305,8 @@ impl StoredFormation {
             }
         }
         if let Standing::Member(cluster) = announcement.standing
+            // A node of another cluster also announces itself before it closes the link.
+            && [cluster, [0; 16]].contains(&self.cluster_id())
             && Agreement::of(vec![announcement.founder.clone()]).cluster == cluster
         {
             *self.sole_founder.lock() = Some((announcement.founder.name.clone(), cluster));
