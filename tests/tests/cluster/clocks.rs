@@ -384,8 +384,10 @@ fn a_copy_from_before_the_other_members_does_not_pass_on_its_wrong_time() {
     let mut outdated = Setup { data_dir: Some(copy), ..cluster.setup(0).clone() };
     clock.set_error(DAY_SECONDS);
     clock.install(&mut outdated);
-    let _outdated = Node::start_as(outdated);
+    let mut outdated = Node::start_as(outdated);
+    // With a third node, the correct clocks could agree first.
     cluster.begin_to_start(1);
+    eventually("the copy meets a member and stops", || outdated.has_exited());
     [2, 1].into_iter().for_each(|number| cluster.start_one(number));
     await_expiry(cluster.node(1), 1);
     check(cluster.node(1));

@@ -124,7 +124,8 @@ fn a_lagging_follower_answers_with_the_numbers_of_the_leader_during_a_disk_alarm
     cluster.is_whole();
     cluster.stop(2);
     client.publisher(1, "p", "s");
-    (1..=40).for_each(|number| client.publish(1, &[(number, &"m".repeat(100_000))]));
+    // The leader paces only the entries that have left its cache.
+    (1..=40).for_each(|number| client.publish(1, &[(number, &"m".repeat(500_000))]));
     client.store_offset("app", "s", 5);
     client.publish(1, &[(41, "m")]);
     cluster.start_one(2);
