@@ -104,10 +104,10 @@ pub struct DiskFs;
 
 struct DiskFile(fs::File);
 
-/// The lock file and its directory. Closing them unlocks them, in this order.
+/// The lock file and its directory. Closing them unlocks them, in this order, so a program that waits for the file finds both unlocked.
 struct DiskLock {
-    _file: fs::File,
     _directory: Option<fs::File>,
+    _file: fs::File,
 }
 
 impl Lock for DiskLock {}
