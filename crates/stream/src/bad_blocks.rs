@@ -16,6 +16,8 @@ use crate::streams::Streams;
 
 /// The end of the name of an unfinished copy.
 pub(crate) const REPLACEMENT_SUFFIX: &str = ".replacement";
+/// The extension of a replaced segment that is kept for the operator. The node neither reads nor deletes that file.
+const QUARANTINE_EXTENSION: &str = "damaged";
 /// The size of one read and write.
 const COPY_BYTES: u64 = 1 << 20;
 
@@ -58,6 +60,22 @@ impl<'a> Replacement<'a> {
         tracing::warn!(file = %path.display(), "replaced a stream segment that has unreadable blocks");
         Ok(Arc::clone(&self.copy))
     }
+
+    /// Like [`Self::finish`], but keeps the original as `*.damaged`. Its read errors may be transient, and it may be the only intact copy.
+    ///
+    /// A failure between the two renames leaves an index without a segment. The next start reports that segment for repair.
+    pub(crate) fn finish_and_quarantine(self) -> io::Result<Arc<dyn File>> {
+        let (fs, path) = (&*self.files.fs, self.files.segment(self.name));
+        let quarantined = storage::fs::free_name(fs, &path, QUARANTINE_EXTENSION).map_err(io::Error::other)?;
+        fs.rename(&path, &quarantined).map_err(|error| cannot_replace(&path, error))?;
+        // The new name must be durable before the copy takes the old one.
+        self.files.sync_dir()?;
+        tracing::error!(
+            file = %quarantined.display(),
+            "quarantined a stream segment whose end is unreadable; keep it until its repair has succeeded"
+        );
+        self.finish()
+    }
 }
 
 impl Drop for Replacement<'_> {
@@ -89,7 +107,7 @@ impl Stream {
 }
 
 impl Streams {
-    /// Sets whether restoring a stream may discard its end after a bad block. Otherwise the restore fails.
+    /// Sets whether restoring a stream may discard its end after a bad block, and quarantine the segment. Otherwise the restore fails.
     pub fn set_may_discard_bad_blocks(&self, may_discard: bool) {
         self.repairs.may_discard_bad_blocks.store(may_discard, Ordering::Relaxed);
     }

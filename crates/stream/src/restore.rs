@@ -195,7 +195,7 @@ impl Stream {
                 // The rest of a bad block stays in the file. Readers leave a segment at the first offset of the next one.
                 file_bytes = reader.truncatable_size(cut.end)?;
             } else if self.repairs.may_discard_bad_blocks.load(Ordering::Relaxed) {
-                file = Replacement::begin(files, last.name, reader, cut.end)?.finish()?;
+                file = Replacement::begin(files, last.name, reader, cut.end)?.finish_and_quarantine()?;
             } else {
                 return Err(io::Error::other(error));
             }

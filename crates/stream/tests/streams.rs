@@ -1,5 +1,6 @@
 //! What users of streams rely on: offsets that stay, readers that miss nothing, files that go in time.
 
+use std::io::IoSlice;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -699,6 +700,26 @@ fn a_segment_with_a_bad_block_is_replaced_and_repaired() {
         assert!(read_with_repairs(&streams, &source).into_iter().eq(0..610), "{position}, restart: {restarts}");
         assert!(from(&restart(&fs, &streams).of(7), OffsetSpec::First).into_iter().eq(0..610));
     }
+}
+
+#[test]
+fn a_segment_that_is_replaced_at_startup_is_recoverable_after_a_transient_read_error() {
+    let fs = SimFs::new(1);
+    let state = replica(&fs, 1 << 20).of(7).state();
+    let path = segment_paths(&fs).remove(0);
+    // This position is in the last block, which hides the end of the stream.
+    fs.add_bad_block(&path, 9000);
+    let streams = open(&fs);
+    streams.set_may_discard_bad_blocks(true);
+    streams.restore(7, state).expect("the segment is replaced");
+    append(&streams.of(7), 10, 6);
+    let streams = restart(&fs, &streams);
+
+    // The manual's procedure: write the quarantined file over the start of the segment.
+    fs.clear_faults();
+    let original = fs.read(&path.with_extension("damaged")).expect("the original is quarantined");
+    fs.open(&path).and_then(|file| file.write_at(&[IoSlice::new(&original)], 0)).expect("the disk works");
+    assert!(from(&restart(&fs, &streams).of(7), OffsetSpec::First).into_iter().eq(0..610));
 }
 
 #[test]
