@@ -57,6 +57,8 @@ impl FeatureLevel {
     pub const READMISSION: Self = Self(17);
     /// Exchange state with stamps, which is sent in acknowledged pieces.
     pub const EXCHANGE_STAMPS: Self = Self(18);
+    /// Metadata progress and leases in the control class of an inter-node connection.
+    pub const LEASE_PRIORITY: Self = Self(19);
     /// The level of this build.
-    pub const CURRENT: Self = Self::EXCHANGE_STAMPS;
+    pub const CURRENT: Self = Self::LEASE_PRIORITY;
 }

@@ -201,7 +201,8 @@ impl Driver {
     fn receive(&self, from: MemberId, node: Id, class: Class, bytes: &Bytes, sent_to: &mut SentTo) -> Option<()> {
         let Self { peers, groups, membership, direct_replies, .. } = self;
         let message = cluster::wire::decode(bytes, from, peers.me()).ok()?;
-        if class != Class::User {
+        // Metadata progress is a user message in the control class.
+        if class != Class::User && !matches!(message, PeerMessage::User(_)) {
             sent_to.durable |= message.replicates(|group| group != durable::METADATA);
             groups.receive(from, message);
             return Some(());

@@ -373,13 +373,18 @@ impl Peers {
 
     /// Sends a message. It is lost if the link is down or ends, so a sender that needs delivery repeats it on the next link.
     pub fn send(&self, member: MemberId, message: &NodeMessage) {
-        self.send_encoded(member, message.encode());
+        let class = message.class(|level| self.peer_supports(member, level));
+        self.send_in_class(member, message.encode(), class);
     }
 
     /// Like [`Self::send`], for a message that is already encoded.
     pub fn send_encoded(&self, member: MemberId, parts: Vec<Bytes>) {
+        self.send_in_class(member, parts, Class::User);
+    }
+
+    fn send_in_class(&self, member: MemberId, parts: Vec<Bytes>, class: Class) {
         if let Some(link) = self.links.read().get(&member) {
-            link.send(encode_user(parts, Class::User));
+            link.send(encode_user(parts, class));
         }
     }
 

@@ -18,6 +18,7 @@ mod version_1;
 
 use bytes::Bytes;
 use cluster::MemberId;
+use cluster::wire::Class;
 use inboxes::{Event, ExchangeStateSync, FeatureLevel, Progress, Request, ShardAddress};
 use queue::{Batch, ConsumerSpec, Holding, Message, Op, QueueId};
 use topology::{ExchangeState, ShardId, Stamp};
@@ -161,6 +162,17 @@ pub struct DecodeError;
 type Read<T> = Option<T>;
 
 impl NodeMessage {
+    /// The traffic class for a receiver, whose feature levels `supports` reports.
+    ///
+    /// Metadata progress overtakes deliveries and publishes, because logins, confirms and declarations wait for it. It depends on the
+    /// order of no other message.
+    pub(crate) fn class(&self, supports: impl FnOnce(FeatureLevel) -> bool) -> Class {
+        match self {
+            Self::Progress(_) if supports(FeatureLevel::LEASE_PRIORITY) => Class::Control,
+            _ => Class::User,
+        }
+    }
+
     /// Encodes the message as consecutive parts.
     pub fn encode(&self) -> Vec<Bytes> {
         let mut out = Writer::default();

@@ -225,3 +225,16 @@ fn each_kind_of_request_has_a_stable_encoding() {
         assert_eq!(format!("{:?}", sent(&message)), format!("{message:?}"));
     }
 }
+
+#[test]
+fn leases_are_control_traffic_only_for_a_peer_that_accepts_them_in_that_class() {
+    use cluster::wire::Class;
+    let class = |message: &NodeMessage, peer: inboxes::FeatureLevel| message.class(|level| peer >= level);
+    let request = Progress::LeaseRequest { asked_at_us: 1, applied: 2 };
+    let lease = Progress::Lease { asked_at_us: 1, applied: 2 };
+    for message in [request, lease, Progress::Applied(2), Progress::KnownToAll(2)].map(NodeMessage::Progress) {
+        assert_eq!(class(&message, inboxes::FeatureLevel::CURRENT), Class::Control);
+        assert_eq!(class(&message, inboxes::FeatureLevel::EXCHANGE_STAMPS), Class::User);
+    }
+    assert_eq!(class(&NodeMessage::Forgotten, inboxes::FeatureLevel::CURRENT), Class::User);
+}
