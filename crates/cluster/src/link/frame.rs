@@ -85,12 +85,18 @@ impl Outbox {
 
     /// The next fragment, as parts to be written one after the other; empty if nothing waits.
     pub fn next_fragment(&mut self) -> Vec<Bytes> {
+        self.next_fragment_up_to(FRAGMENT_BYTES)
+    }
+
+    /// Like [`Self::next_fragment`], with at most `limit` bytes after the header. A slow connection uses smaller fragments.
+    pub fn next_fragment_up_to(&mut self, limit: usize) -> Vec<Bytes> {
+        let limit = limit.clamp(1, FRAGMENT_BYTES);
         let Some(class) = self.choose() else { return Vec::new() };
         let lane = &mut self.lanes[class];
         lane.sent = lane.sent.saturating_add(1);
         let message = lane.messages.front_mut().expect("the selected class has a pending message");
         let mut parts = vec![Bytes::new()];
-        let mut room = FRAGMENT_BYTES;
+        let mut room = limit;
         while room > 0
             && let Some(mut part) = message.pop_front()
         {
@@ -105,7 +111,7 @@ impl Outbox {
         if rest == 0 {
             lane.messages.pop_front();
         }
-        let length = FRAGMENT_BYTES - room;
+        let length = limit - room;
         lane.bytes -= length;
         let mut header = [0; HEADER_BYTES];
         header[..4].copy_from_slice(&(length as u32).to_le_bytes());

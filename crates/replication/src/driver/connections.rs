@@ -256,6 +256,9 @@ impl Driver {
         let member = MemberId::of(established.node);
         let initiator = if role == Role::Connector { self.peers.node_id() } else { established.node };
         let link = Link::new(initiator, writer);
+        if let Some(socket) = &reader.socket {
+            link.set_tcp_socket(Arc::clone(socket));
+        }
         let socket_guard = CloseOnDrop(Arc::clone(&link));
         let has_level = || self.peers.known_levels().iter().any(|(known, _)| *known == member.raw());
         if !has_level() {

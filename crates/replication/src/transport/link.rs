@@ -11,7 +11,7 @@ use std::io::IoSlice;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::task::{Context, Poll, Waker, ready};
+use std::task::{Context, Poll, Waker};
 
 use bytes::{Buf, Bytes};
 use cluster::link::{Outbox, OutboxLimits};
@@ -19,11 +19,14 @@ use cluster::wire::{Class, Outgoing};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::io::AsyncWrite;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use super::ExchangeBacklog;
 use super::handshake::Writer;
+use super::send_budget::SendBudget;
+use super::socket::Socket;
 
-/// The most bytes that leave the outbox at a time.
+/// The most bytes that leave the outbox at a time. The [`SendBudget`] of a slow connection is lower.
 const WRITE_BYTES: usize = 256 * 1024;
 /// The most buffers in one system call.
 const MAX_IO_SLICES: usize = 64;
@@ -64,7 +67,12 @@ pub(crate) struct Link {
 struct Sending {
     /// `None` after the link has ended.
     writer: Option<Writer>,
+    /// The socket below `writer`. A simulated connection has none.
+    tcp: Option<Arc<Socket>>,
     parts: VecDeque<Bytes>,
+    /// The length of `parts` when they left the outbox.
+    taken_bytes: usize,
+    budget: SendBudget,
     /// The writer task has registered its waker with the socket. A sender must not replace that waker.
     is_awaited: bool,
 }
@@ -84,7 +92,14 @@ impl Link {
         let limits = OutboxLimits([4 << 20, MAX_APPEND_BYTES, usize::MAX / 2, 8 << 20]);
         Arc::new(Self {
             outbox: Mutex::new(Outbox::new(limits)),
-            socket: Mutex::new(Sending { writer: Some(writer), parts: VecDeque::new(), is_awaited: false }),
+            socket: Mutex::new(Sending {
+                writer: Some(writer),
+                tcp: None,
+                parts: VecDeque::new(),
+                taken_bytes: 0,
+                budget: SendBudget::new(Instant::now()),
+                is_awaited: false,
+            }),
             ready: Notify::new(),
             closed: AtomicBool::new(false),
             receiving: Mutex::default(),
@@ -94,6 +109,13 @@ impl Link {
             exchange_changed: Notify::new(),
             initiator,
         })
+    }
+
+    /// Applies the [`SendBudget`] to the socket below the writer, now and whenever the budget changes.
+    pub(crate) fn set_tcp_socket(&self, tcp: Arc<Socket>) {
+        let mut socket = self.socket.lock();
+        tcp.limit_unsent(socket.budget.bytes());
+        socket.tcp = Some(tcp);
     }
 
     /// Writes or queues a message.
@@ -213,10 +235,12 @@ impl Link {
 
     /// Drains the outbox with vectored writes.
     fn poll_socket(&self, socket: &mut Sending, context: &mut Context<'_>) -> Poll<std::io::Result<()>> {
-        let Sending { writer: Some(writer), parts, .. } = socket else { return Poll::Ready(Ok(())) };
+        let Sending { writer: Some(writer), tcp, parts, taken_bytes, budget, .. } = socket else {
+            return Poll::Ready(Ok(()));
+        };
         loop {
             if parts.is_empty() {
-                self.take_parts(parts);
+                *taken_bytes = self.take_parts(parts, budget.bytes().min(WRITE_BYTES));
             }
             if parts.is_empty() {
                 // TLS may have buffered data.
@@ -227,7 +251,11 @@ impl Link {
             for (slice, part) in slices.iter_mut().zip(&*parts) {
                 *slice = IoSlice::new(part);
             }
-            let mut written = ready!(Pin::new(&mut *writer).poll_write_vectored(context, &slices[..count]))?;
+            let Poll::Ready(mut written) = Pin::new(&mut *writer).poll_write_vectored(context, &slices[..count])?
+            else {
+                budget.record_blocked(Instant::now());
+                return Poll::Pending;
+            };
             if written == 0 {
                 return Poll::Ready(Err(std::io::ErrorKind::WriteZero.into()));
             }
@@ -241,26 +269,66 @@ impl Link {
                     parts.pop_front();
                 }
             }
+            if parts.is_empty()
+                && budget.record_write(*taken_bytes, Instant::now())
+                && let Some(tcp) = tcp
+            {
+                tcp.limit_unsent(budget.bytes());
+            }
         }
     }
 
-    fn take_parts(&self, parts: &mut VecDeque<Bytes>) {
+    /// Moves fragments from the outbox to `parts` until they reach `limit` bytes. Returns their length.
+    fn take_parts(&self, parts: &mut VecDeque<Bytes>, limit: usize) -> usize {
         let mut outbox = self.outbox.lock();
         let mut bytes = 0;
-        while bytes < WRITE_BYTES {
-            let fragment = outbox.next_fragment();
+        while bytes < limit {
+            let fragment = outbox.next_fragment_up_to(limit);
             if fragment.is_empty() {
-                return;
+                break;
             }
             bytes += fragment.iter().map(Bytes::len).sum::<usize>();
             parts.extend(fragment);
         }
+        bytes
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use cluster::link::Inbox;
+    use cluster::wire::encode_user;
+    use tokio::io::AsyncReadExt;
+
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_heartbeat_waits_behind_little_data_on_a_slow_connection() {
+        const CHUNK: usize = 10_000;
+        let (writer, mut reader) = tokio::io::duplex(CHUNK);
+        let link = Link::new([0; 16], Box::new(writer));
+        tokio::spawn(Arc::clone(&link).write());
+        link.send(encode_user([Bytes::from(vec![0; 4 << 20])], Class::User));
+        let (mut inbox, mut chunk, mut received, mut sent_at) = (Inbox::default(), [0; CHUNK], 0, None);
+        // One heartbeat at a time is in flight, from the second megabyte on.
+        while received < 2 << 20 {
+            if received > 1 << 20 && sent_at.is_none() {
+                link.send(encode_user([Bytes::new()], Class::Control));
+                sent_at = Some(received);
+            }
+            // The paused clock makes this 1 MB/s.
+            tokio::time::advance(Duration::from_millis(10)).await;
+            reader.read_exact(&mut chunk).await.unwrap();
+            inbox.input(&chunk);
+            received += CHUNK;
+            assert!(sent_at.is_none_or(|at| received - at < 100_000), "the heartbeat is still queued");
+            if inbox.next_message().unwrap().is_some() {
+                sent_at = None;
+            }
+        }
+    }
 
     #[test]
     fn no_message_is_handled_after_a_link_is_replaced() {

@@ -5,6 +5,7 @@ mod exchange_backlog;
 mod handshake;
 mod link;
 pub(crate) mod remote_commands;
+mod send_budget;
 mod socket;
 
 pub(crate) use self::alternate_port::{FAILURE_PAUSE, Listeners};

@@ -41,6 +41,18 @@ impl Socket {
         (*read, write.0) = (Some(read_half), Some(write_half));
         Ok(())
     }
+
+    /// Limits the unsent data in the kernel's send buffer (`TCP_NOTSENT_LOWAT`). It has no effect on systems other than Linux.
+    pub(super) fn limit_unsent(&self, bytes: usize) {
+        #[cfg(target_os = "linux")]
+        if let Some(half) = &self.write.lock().0 {
+            let stream: &TcpStream = half.as_ref();
+            // The connection also works without the limit.
+            let _ = socket2::SockRef::from(stream).set_tcp_notsent_lowat(u32::try_from(bytes).unwrap_or(u32::MAX));
+        }
+        #[cfg(not(target_os = "linux"))]
+        let _ = bytes;
+    }
 }
 
 impl Drop for ReadHalf {
@@ -133,6 +145,18 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn a_link_limits_the_unsent_data_of_its_socket() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (socket, _read, write) = Socket::split(TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
+        let link = crate::transport::Link::new([0; 16], Box::new(write));
+        link.set_tcp_socket(Arc::clone(&socket));
+        let write = socket.write.lock();
+        let stream: &TcpStream = write.0.as_ref().unwrap().as_ref();
+        assert_eq!(socket2::SockRef::from(stream).tcp_notsent_lowat().unwrap() as usize, cluster::link::FRAGMENT_BYTES);
+    }
 
     #[tokio::test]
     async fn a_writer_that_waits_for_room_continues_after_a_move() {
