@@ -1,14 +1,15 @@
-//! Which nodes may rely on the metadata that they have.
+//! Metadata leases, which decide when a node may serve clients from its copy of the metadata.
 //!
-//! A change is applied on some nodes earlier than on others, and a node that was frozen or cut off is far behind without knowing it. If it
-//! routed by what it has, it would confirm a message as one that nobody wants although its queue was declared, on another node, a
-//! minute ago. So a node serves its clients from its metadata only while it has a *lease*. It asks the leader, which says how far the metadata is;
-//! when the node has applied that much it is up to date as of the moment when it asked, and may rely on that for a while from then.
-//! In return a change is answered only when each node with a lease has applied it, or the lease has run out: the leader keeps
-//! count and tells everybody how far all are. So a client that heard of a change, in whatever way, finds it on every node.
+//! Nodes apply a change at different times, and a paused or partitioned node can have stale metadata without knowing it. Such a node would
+//! confirm a message as unroutable although its queue was declared on another node. A node therefore uses its metadata only under a *lease*.
+//! It requests the lease from the leader, which responds with its applied index. When the node has applied that index, its metadata is current
+//! as of the request. The lease lasts for a fixed duration from the request.
 //!
-//! Nodes ask only while clients want something of them. The leader itself relies on Raft's lease: as long as it lasts nobody else
-//! leads. A new leader does not know who has a lease of the one before, and waits for everybody until those are over.
+//! A change is confirmed only after each lease holder has applied it, or its lease has expired. The leader tracks the holders, and broadcasts
+//! the index that all have applied. A confirmed change is therefore visible on every node.
+//!
+//! A node requests leases only while clients use it. The leader relies on its Raft lease, during which no other node leads. A new leader does
+//! not know the leases of its predecessor, so it waits for all nodes until those leases have expired.
 
 use std::time::Duration;
 
@@ -17,27 +18,27 @@ use inboxes::ReplyTo;
 use rustc_hash::FxHashMap;
 use storage::Index;
 
-/// The share of the election timeout for which a lease lasts. It is how long answers wait for a node that has just died, and
-/// on the way from node to node and back it should not run out.
-const LEASE_SHARE: u32 = 3;
-/// A node that is relied on asks again after this share of a lease.
-const ASK_AGAIN_SHARE: u32 = 4;
-/// A holder takes its lease for this much shorter than the leader does, in percent: clocks are not equally fast.
-const CAUTION_PERCENT: u32 = 10;
+/// The election timeout divided by this is the lease duration. Changes wait that long for a failed node. It must exceed the
+/// round-trip time between nodes.
+const LEASE_DIVISOR: u32 = 3;
+/// The lease duration divided by this is the interval between renewals and between retries.
+const RENEWAL_DIVISOR: u32 = 4;
+/// A holder shortens its lease by this percentage, to allow for clock drift.
+const CLOCK_DRIFT_PERCENT: u32 = 10;
 
-/// How long a lease lasts.
-pub(super) fn lease(election_timeout: Duration) -> Duration {
-    election_timeout / LEASE_SHARE
+/// The duration of a lease.
+pub(super) fn duration(election_timeout: Duration) -> Duration {
+    election_timeout / LEASE_DIVISOR
 }
 
-/// On the leader: who relies on the metadata, and how far they are.
+/// The leader's record of the lease holders and their applied indexes.
 #[derive(Debug, Default)]
 pub(super) struct Holders {
     holders: FxHashMap<MemberId, Holder>,
-    /// Until then others may have leases of the leader before.
+    /// When the leases of the previous leader expire at the latest.
     inherited_until: Duration,
-    /// Questions that wait until this leader is sure that it still is one: when they were asked, on the clock of who asks.
-    questions: FxHashMap<MemberId, Duration>,
+    /// The requests that wait for this leader's Raft lease, with their times on the requester's clock.
+    requests: FxHashMap<MemberId, Duration>,
 }
 
 #[derive(Debug)]
@@ -47,14 +48,14 @@ struct Holder {
 }
 
 impl Holders {
-    /// This node leads from now on.
+    /// Resets the record when this node becomes the leader.
     pub(super) fn begin(&mut self, now: Duration, lease: Duration) {
         *self = Self { inherited_until: now + lease, ..Self::default() };
     }
 
-    /// A node asks for a lease. Changes wait for it only if [`Self::heard`] has recorded it.
-    pub(super) fn asked(&mut self, member: MemberId, asked_at: Duration) {
-        self.questions.insert(member, asked_at);
+    /// Records a lease request. Changes wait for the node only if [`Self::record_applied`] has recorded it.
+    pub(super) fn record_request(&mut self, member: MemberId, requested_at: Duration) {
+        self.requests.insert(member, requested_at);
     }
 
     /// Changes no longer wait for this node.
@@ -62,114 +63,114 @@ impl Holders {
         self.holders.remove(&member);
     }
 
-    /// Whether somebody waits for an answer.
-    pub(super) fn are_asking(&self) -> bool {
-        !self.questions.is_empty()
+    /// Whether a lease request is pending.
+    pub(super) fn has_requests(&self) -> bool {
+        !self.requests.is_empty()
     }
 
-    /// Another node has applied so much.
-    pub(super) fn heard(&mut self, member: MemberId, applied: Index) {
+    /// Records the applied index of another node.
+    pub(super) fn record_applied(&mut self, member: MemberId, applied: Index) {
         let until = self.inherited_until;
         self.holders.entry(member).or_insert(Holder { applied, until }).applied = applied;
     }
 
-    /// The questions that can be answered now, since this leader is one: each node may rely on what it has, once it is as far as this one.
+    /// Grants and returns the pending requests. The caller must hold the Raft lease.
     pub(super) fn grant(&mut self, now: Duration, lease: Duration) -> Vec<(MemberId, Duration)> {
-        for member in self.questions.keys() {
+        for member in self.requests.keys() {
             if let Some(holder) = self.holders.get_mut(member) {
                 holder.until = now + lease;
             }
         }
-        self.questions.drain().collect()
+        self.requests.drain().collect()
     }
 
-    /// How far all are that may rely on the metadata; `applied` is how far this node is.
+    /// The highest index that all lease holders have applied. `applied` is this node's index.
     pub(super) fn known_to_all(&self, applied: Index, others: impl Iterator<Item = MemberId>, now: Duration) -> Index {
         if now < self.inherited_until && others.into_iter().any(|member| !self.holders.contains_key(&member)) {
             return Index(0);
         }
-        let relying = self.holders.values().filter(|holder| holder.until > now);
-        relying.map(|holder| holder.applied).fold(applied, Index::min)
+        let active = self.holders.values().filter(|holder| holder.until > now);
+        active.map(|holder| holder.applied).fold(applied, Index::min)
     }
 
-    /// When somebody who is behind has no lease any more.
+    /// The next expiry of a lease that can delay a change.
     pub(super) fn deadline(&self, applied: Index, now: Duration) -> Option<Duration> {
-        let behind = self.holders.values().filter(|holder| holder.applied < applied).map(|holder| holder.until);
-        behind.chain([self.inherited_until]).filter(|until| *until > now).min()
+        let lagging = self.holders.values().filter(|holder| holder.applied < applied).map(|holder| holder.until);
+        lagging.chain([self.inherited_until]).filter(|until| *until > now).min()
     }
 }
 
-/// On every other node: its own lease.
+/// A follower's own lease.
 #[derive(Debug, Default)]
 pub(super) struct Lease {
     until: Duration,
-    /// Who waits for it, and since when.
+    /// The operations that wait for the lease, with their arrival times.
     waiting: Vec<(Duration, ReplyTo)>,
-    /// The question that is on its way.
-    asked_at: Option<Duration>,
-    /// A question that was answered: good when this much is applied here.
+    /// The time of the request in flight.
+    requested_at: Option<Duration>,
+    /// The time of a granted request, and the index that this node must apply before the lease is valid.
     granted: Option<(Duration, Index)>,
-    /// When it is looked next whether clients want something of this node.
-    look_at: Duration,
+    /// When to check next whether clients use this node.
+    check_at: Duration,
 }
 
 impl Lease {
-    /// A request cannot go on without.
+    /// Adds an operation that waits for the lease.
     pub(super) fn wait(&mut self, now: Duration, reply_to: ReplyTo) {
         self.waiting.push((now, reply_to));
     }
 
-    /// Whether somebody waits.
+    /// Whether an operation waits for the lease.
     pub(super) fn is_awaited(&self) -> bool {
         !self.waiting.is_empty()
     }
 
-    /// There is another leader, or another link to it: what was asked may be lost.
-    pub(super) fn forget_question(&mut self) {
-        self.asked_at = None;
+    /// Forgets the request in flight. It may be lost after a leader change or a reconnect.
+    pub(super) fn forget_request(&mut self) {
+        self.requested_at = None;
     }
 
-    /// The leader was so far when it had the question of this time.
-    pub(super) fn answered(&mut self, asked_at: Duration, index: Index) {
-        self.asked_at = None;
-        // The one before is kept until it is reached, or a node that is always a little behind would never have a lease.
-        self.granted.get_or_insert((asked_at, index));
+    /// Records the leader's response to the request of this time. `index` is the leader's applied index.
+    pub(super) fn record_grant(&mut self, requested_at: Duration, index: Index) {
+        self.requested_at = None;
+        // An earlier grant is kept until its index is applied. Otherwise a node with a constant lag would never get a lease.
+        self.granted.get_or_insert((requested_at, index));
     }
 
-    /// Until when the node may rely on what it has, if that is news.
-    pub(super) fn renewed(&mut self, applied: Index, lease: Duration) -> Option<Duration> {
-        let (asked_at, _) = self.granted.take_if(|(_, index)| *index <= applied)?;
-        self.until = asked_at + lease * (100 - CAUTION_PERCENT) / 100;
+    /// Activates the granted lease if its index is applied. Returns its expiry time.
+    pub(super) fn activate(&mut self, applied: Index, lease: Duration) -> Option<Duration> {
+        let (requested_at, _) = self.granted.take_if(|(_, index)| *index <= applied)?;
+        self.until = requested_at + lease * (100 - CLOCK_DRIFT_PERCENT) / 100;
         Some(self.until)
     }
 
-    /// Who can go on: those who came before a lease ended.
-    pub(super) fn served(&mut self, until: Duration) -> Vec<ReplyTo> {
+    /// Removes and returns the operations that arrived before the lease expires at `until`.
+    pub(super) fn take_ready(&mut self, until: Duration) -> Vec<ReplyTo> {
         self.waiting.extract_if(.., |(since, _)| *since < until).map(|(_, reply_to)| reply_to).collect()
     }
 
-    /// When [`Self::must_ask`] is to be called at the latest.
+    /// The latest time for the next call of [`Self::should_request`].
     pub(super) fn deadline(&self, now: Duration, lease: Duration) -> Option<Duration> {
         if self.granted.is_some() {
             None
         } else if self.waiting.is_empty() {
-            Some(self.look_at).filter(|_| self.until > now)
+            Some(self.check_at).filter(|_| self.until > now)
         } else {
-            Some(self.asked_at.map_or(now, |asked_at| asked_at + lease / ASK_AGAIN_SHARE))
+            Some(self.requested_at.map_or(now, |requested_at| requested_at + lease / RENEWAL_DIVISOR))
         }
     }
 
-    /// Whether to ask now. `is_used`: clients have relied on the lease since the last time.
-    pub(super) fn must_ask(&mut self, now: Duration, lease: Duration, is_used: impl FnOnce() -> bool) -> bool {
+    /// Whether to send a request now. `is_used` reports whether clients have used the lease since the last check.
+    pub(super) fn should_request(&mut self, now: Duration, lease: Duration, is_used: impl FnOnce() -> bool) -> bool {
         if self.deadline(now, lease).is_none_or(|at| at > now) {
             return false;
         }
-        self.look_at = now + lease / ASK_AGAIN_SHARE;
-        let asks = !self.waiting.is_empty() || is_used();
-        if asks {
-            self.asked_at = Some(now);
+        self.check_at = now + lease / RENEWAL_DIVISOR;
+        let is_needed = !self.waiting.is_empty() || is_used();
+        if is_needed {
+            self.requested_at = Some(now);
         }
-        asks
+        is_needed
     }
 }
 
@@ -196,50 +197,54 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_known_to_all_when_each_holder_has_it_or_has_no_lease_any_more() {
+    fn a_change_is_known_to_all_when_each_holder_has_it_or_its_lease_has_expired() {
         let others = || [member(2), member(3)].into_iter();
         let mut holders = Holders::default();
         holders.begin(ms(1000), LEASE);
-        assert_eq!(holders.known_to_all(Index(5), others(), ms(1100)), Index(0), "leases of the leader before");
-        holders.heard(member(2), Index(5));
-        holders.heard(member(3), Index(4));
+        assert_eq!(
+            holders.known_to_all(Index(5), others(), ms(1100)),
+            Index(0),
+            "leases of the previous leader may be valid"
+        );
+        holders.record_applied(member(2), Index(5));
+        holders.record_applied(member(3), Index(4));
         assert_eq!(holders.known_to_all(Index(5), others(), ms(1100)), Index(4));
         assert_eq!(holders.deadline(Index(5), ms(1100)), Some(ms(1400)));
-        assert_eq!(holders.known_to_all(Index(5), others(), ms(1400)), Index(5), "those are over");
+        assert_eq!(holders.known_to_all(Index(5), others(), ms(1400)), Index(5), "those leases have expired");
 
-        holders.heard(member(3), Index(5));
-        holders.asked(member(3), ms(77));
+        holders.record_applied(member(3), Index(5));
+        holders.record_request(member(3), ms(77));
         assert_eq!(holders.grant(ms(1500), LEASE), [(member(3), ms(77))]);
         assert_eq!(holders.known_to_all(Index(6), others(), ms(1600)), Index(5));
         assert_eq!(holders.known_to_all(Index(6), others(), ms(1900)), Index(6));
     }
 
     #[test]
-    fn a_lease_counts_from_the_question_and_begins_when_the_node_has_caught_up() {
+    fn a_lease_counts_from_the_request_and_begins_when_the_node_has_caught_up() {
         let mut lease = Lease::default();
-        assert!(!lease.must_ask(ms(10), LEASE, || true), "nobody wants anything");
+        assert!(!lease.should_request(ms(10), LEASE, || true), "no operation waits");
         lease.wait(ms(10), reply_to());
-        assert!(lease.must_ask(ms(10), LEASE, || false));
-        assert!(!lease.must_ask(ms(20), LEASE, || false), "the answer is on its way");
-        lease.answered(ms(10), Index(7));
-        assert_eq!(lease.renewed(Index(6), LEASE), None);
-        assert!(!lease.must_ask(ms(300), LEASE, || true), "it has to catch up first");
-        assert_eq!(lease.renewed(Index(7), LEASE), Some(ms(370)));
-        assert_eq!(lease.served(ms(370)).len(), 1);
-        assert!(!lease.must_ask(ms(320), LEASE, || false), "it is not used");
-        assert!(!lease.must_ask(ms(350), LEASE, || true), "it was looked a moment ago");
-        assert_eq!(lease.deadline(ms(380), LEASE), None, "it may end");
+        assert!(lease.should_request(ms(10), LEASE, || false));
+        assert!(!lease.should_request(ms(20), LEASE, || false), "a request is in flight");
+        lease.record_grant(ms(10), Index(7));
+        assert_eq!(lease.activate(Index(6), LEASE), None);
+        assert!(!lease.should_request(ms(300), LEASE, || true), "the node must catch up first");
+        assert_eq!(lease.activate(Index(7), LEASE), Some(ms(370)));
+        assert_eq!(lease.take_ready(ms(370)).len(), 1);
+        assert!(!lease.should_request(ms(320), LEASE, || false), "the lease is unused");
+        assert!(!lease.should_request(ms(350), LEASE, || true), "the next check is not due");
+        assert_eq!(lease.deadline(ms(380), LEASE), None, "the lease may expire");
     }
 
     #[test]
-    fn who_came_after_a_lease_had_ended_waits_for_the_next() {
+    fn an_operation_that_arrives_after_expiry_waits_for_the_next_lease() {
         let mut lease = Lease::default();
         lease.wait(ms(10), reply_to());
-        assert!(lease.must_ask(ms(10), LEASE, || false));
+        assert!(lease.should_request(ms(10), LEASE, || false));
         lease.wait(ms(900), reply_to());
-        lease.answered(ms(10), Index(0));
-        let until = lease.renewed(Index(0), LEASE).expect("it has all");
-        assert_eq!(lease.served(until).len(), 1);
-        assert!(lease.must_ask(ms(901), LEASE, || false));
+        lease.record_grant(ms(10), Index(0));
+        let until = lease.activate(Index(0), LEASE).expect("the index is applied");
+        assert_eq!(lease.take_ready(until).len(), 1);
+        assert!(lease.should_request(ms(901), LEASE, || false));
     }
 }

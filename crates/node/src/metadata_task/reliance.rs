@@ -13,7 +13,7 @@ use super::{ReplicatedMetadata, leases};
 
 impl ReplicatedMetadata {
     pub(super) fn lease_time(&self) -> Duration {
-        leases::lease(self.peers.election_timeout())
+        leases::duration(self.peers.election_timeout())
     }
 
     pub(super) fn tell_leader(&self, progress: Progress) {
@@ -24,7 +24,7 @@ impl ReplicatedMetadata {
 
     /// The leader is another one, or may have missed something.
     pub(super) fn greet_leader(&mut self) {
-        self.lease.forget_question();
+        self.lease.forget_request();
         self.tell_leader(Progress::Applied(self.state.applied.0));
     }
 
@@ -43,10 +43,10 @@ impl ReplicatedMetadata {
             }
             Progress::LeaseRequest { asked_at_us, applied } if self.leads => {
                 self.note_holder(from, Index(applied));
-                self.holders.asked(from, Duration::from_micros(asked_at_us));
+                self.holders.record_request(from, Duration::from_micros(asked_at_us));
             }
             Progress::Lease { asked_at_us, applied } if self.leader == Some(from) => {
-                self.lease.answered(Duration::from_micros(asked_at_us), Index(applied));
+                self.lease.record_grant(Duration::from_micros(asked_at_us), Index(applied));
             }
             // This stays true after a change of leader, and may arrive before this node knows the leader.
             Progress::KnownToAll(index) => self.answers.give(Index(index)),
@@ -59,7 +59,7 @@ impl ReplicatedMetadata {
     fn note_holder(&mut self, member: MemberId, applied: Index) {
         match self.peers.is_standby(member) {
             true => self.holders.remove(member),
-            false => self.holders.heard(member, applied),
+            false => self.holders.record_applied(member, applied),
         }
     }
 
@@ -77,7 +77,7 @@ impl ReplicatedMetadata {
     pub(super) fn look_after_leases(&mut self) {
         let (now, lease, applied) = (self.peers.now(), self.lease_time(), self.state.applied);
         if self.leads {
-            let is_asked = self.holders.are_asking() || self.lease.is_awaited();
+            let is_asked = self.holders.has_requests() || self.lease.is_awaited();
             if is_asked && self.group.has_lease() {
                 for (member, asked_at) in self.holders.grant(now, lease) {
                     let asked_at_us = u64::try_from(asked_at.as_micros()).unwrap_or(u64::MAX);
@@ -97,11 +97,11 @@ impl ReplicatedMetadata {
             self.answers.give(known);
             return;
         }
-        if let Some(until) = self.lease.renewed(applied, lease) {
+        if let Some(until) = self.lease.activate(applied, lease) {
             self.shards.metadata().set_up_to_date_until(until);
             self.serve(until);
         }
-        if self.leader.is_some() && self.lease.must_ask(now, lease, || self.shards.metadata().take_relied_on()) {
+        if self.leader.is_some() && self.lease.should_request(now, lease, || self.shards.metadata().take_relied_on()) {
             let asked_at_us = u64::try_from(now.as_micros()).unwrap_or(u64::MAX);
             self.tell_leader(Progress::LeaseRequest { asked_at_us, applied: applied.0 });
         }
@@ -109,7 +109,7 @@ impl ReplicatedMetadata {
 
     /// Lets those go on who waited for a lease.
     pub(super) fn serve(&mut self, until: Duration) {
-        let served = self.lease.served(until);
+        let served = self.lease.take_ready(until);
         if !served.is_empty() {
             served.into_iter().for_each(|reply_to| reply_to.answer(Ok(Applied::Unchanged)));
             self.shards.wake_for_lease();
