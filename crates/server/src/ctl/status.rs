@@ -431,11 +431,16 @@ pub(super) fn words(command: &str, node: &Node, line: &CommandLine, value: &Valu
     }
 }
 
-/// The alarms of a cluster, a line for each.
+/// Whether the node with this name is a standby, and is not the node that has responded.
+fn is_other_standby(status: &Value, name: &str) -> bool {
+    items(&status["nodes"]).iter().any(|it| it["name"] == name && it["standby"] == true && it["is_self"] != true)
+}
+
+/// The alarms of a cluster, a line for each. The alarms of a standby count only on that standby, because they block no other node.
 pub(super) fn alarms(status: &Value) -> Vec<String> {
     let mut known = Vec::new();
     let mut lines = Vec::new();
-    for (name, said) in nodes(status) {
+    for (name, said) in nodes(status).into_iter().filter(|(name, _)| !is_other_standby(status, name)) {
         for resource in items(&said["local_alarms"]) {
             known.push(resource);
             lines.push(alarm(&cell(resource), &name));
@@ -491,6 +496,16 @@ mod tests {
             "nodes": [{"name": "a@b", "running": true}, {"name": "c@d", "running": true}, {"name": "e@f", "running": false}],
             "others": {"c@d": {"rabbitmq_version": "4.3.6", "local_alarms": ["memory"], "cpu_cores": 4}},
         })
+    }
+
+    #[test]
+    fn the_alarms_of_a_standby_count_only_on_that_standby() {
+        let mut status = status();
+        status["nodes"][1]["standby"] = true.into();
+        assert_eq!(alarms(&status), [alarm("disk", "a@b")]);
+        status["nodes"][0]["standby"] = true.into();
+        status["nodes"][0]["is_self"] = true.into();
+        assert_eq!(alarms(&status), [alarm("disk", "a@b")]);
     }
 
     #[test]

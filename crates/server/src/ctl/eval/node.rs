@@ -300,10 +300,13 @@ fn local_alarm_entries(admin: &Admin, app: &App) -> Vec<Term> {
     admin.local_alarms().iter().map(|resource| alarm_entry(resource, own_name(app))).collect()
 }
 
-/// The alarms of this node and of the other nodes that respond.
+/// The alarms of this node and of the other nodes that respond, except standbys.
 async fn cluster_alarms(admin: &Admin, app: &App) -> Outcome {
     let mut entries = local_alarm_entries(admin, app);
-    for (name, status) in others(app, admin).await {
+    let nodes = app.broker.node().membership().nodes();
+    let mut statuses = others(app, admin).await;
+    statuses.retain(|name, _| !nodes.iter().any(|node| node.is_standby && node.name == *name));
+    for (name, status) in statuses {
         let resources = status["local_alarms"].as_array().into_iter().flatten().filter_map(Value::as_str);
         entries.extend(resources.map(|resource| alarm_entry(resource, status["node"].as_str().unwrap_or(&name))));
     }
