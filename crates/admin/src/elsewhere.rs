@@ -31,6 +31,8 @@ const MAX_CONCURRENT_ORDERS: usize = 16;
 const MAX_ORDER_BYTES: usize = 1 << 20;
 /// The interval of checks that the node which runs a forwarded command is still connected.
 const LIVENESS_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval of checks whether the link to a standby has become congested while a request waits.
+const CONGESTION_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs the CLI commands that other nodes forward. The implementation defines their JSON.
 pub trait Orders: Debug + Send + Sync {
@@ -95,6 +97,7 @@ impl Admin {
     async fn request_others(&mut self, request: &Request) -> Vec<(MemberId, Vec<u8>)> {
         let is_quick = self.is_in_a_hurry || matches!(request, Request::Group { .. });
         let others = self.node.membership().nodes().into_iter().filter(|node| node.member != self.node.peers().me());
+        let others = others.filter(|node| !(node.is_standby && request.is_about_clients()));
         let has_timed_out = |name: &String| self.is_in_a_hurry && self.silent.contains(name);
         let (others, down): (Vec<_>, Vec<_>) = others.partition(|node| node.is_running && !has_timed_out(&node.name));
         self.silent.extend(down.into_iter().map(|node| node.name));
@@ -102,7 +105,8 @@ impl Admin {
         self.request_nodes(others, request, if is_quick { SHORT_TIMEOUT } else { TIMEOUT }).await
     }
 
-    /// Sends a request to these nodes concurrently. A node that times out is added to [`Admin::silent_nodes`].
+    /// Sends a request to these nodes concurrently. A node that times out is added to [`Admin::silent_nodes`]. So is a standby
+    /// with a congested link: it gets the request, but its response is not awaited.
     pub(crate) async fn ask_nodes(
         &mut self,
         nodes: Vec<(MemberId, String)>,
@@ -125,12 +129,18 @@ impl Admin {
             tokio::spawn(async move {
                 // A long listing can take seconds. The limit then applies to a cheap request, which detects a stalled node.
                 let probe = PeerRequest::Admin(Request::Progress.encode());
+                let congestion = async {
+                    while !peers.is_congested_standby(member) {
+                        tokio::time::sleep(CONGESTION_INTERVAL).await;
+                    }
+                };
                 tokio::select! {
                     biased;
                     Err(_) = timeout(limit, peers.request(member, probe)), if needs_probe => None,
                     response = timeout(if needs_probe { TIMEOUT } else { limit }, peers.request(member, request)) => {
                         response.ok().flatten()
                     }
+                    () = congestion, if peers.is_standby(member) => None,
                 }
             })
         };

@@ -137,6 +137,26 @@ impl Request {
         )
     }
 
+    /// Whether the request concerns only clients, shovels or federation links. A standby has none of them.
+    pub(crate) fn is_about_clients(&self) -> bool {
+        matches!(
+            self,
+            Self::Connections(_)
+                | Self::ConnectionNames
+                | Self::Channels
+                | Self::Sessions
+                | Self::Consumers { .. }
+                | Self::CloseConnection { .. }
+                | Self::CloseConnections { .. }
+                | Self::Published
+                | Self::StreamWork { .. }
+                | Self::Shovels
+                | Self::RestartShovel { .. }
+                | Self::FederationLinks
+                | Self::RestartFederationLink { .. }
+        )
+    }
+
     pub(crate) fn encode(&self) -> Bytes {
         serde_json::to_vec(self).expect("every request is a JSON object").into()
     }

@@ -8,12 +8,12 @@ use cluster::placement::Recovery;
 use cluster::{Configuration, MAX_EPOCH, MemberId, epoch_of};
 use durable::shard_group;
 use node::placement::request_recovery;
-use replication::FeatureLevel;
+use replication::{FeatureLevel, PeerRequest};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use storage::Term;
 use time::OffsetDateTime;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use topology::ShardId;
 
 use crate::request::Request;
@@ -21,6 +21,8 @@ use crate::{Admin, AdminError};
 
 /// How long the running nodes have to describe their replicas.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a standby has to do so over a new connection. The handshake takes several round trips on a saturated network.
+const STANDBY_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the command waits for the shard's new leader. The founder may have a long log to apply.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(45);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -108,8 +110,17 @@ impl Admin {
         let mut running: Vec<_> = running.into_iter().map(|node| (node.member, node.name)).collect();
         let leaving = self.leaving_replicas(shard);
         running.extend(leaving.iter().map(|member| (*member, self.name_of(*member))));
-        let mut responses =
-            self.ask_nodes(running.clone(), &Request::Replica(ReplicaQuery { shard }), RESPONSE_TIMEOUT).await;
+        let request = Request::Replica(ReplicaQuery { shard });
+        let mut responses = self.ask_nodes(running.clone(), &request, RESPONSE_TIMEOUT).await;
+        for &(member, _) in &running {
+            // A standby can have the newest replica, but its link can have a backlog of minutes.
+            if self.node.peers().is_standby(member) && responses.iter().all(|(it, _)| *it != member) {
+                let direct = self.node.membership().request_directly(member, PeerRequest::Admin(request.encode()));
+                let response = timeout(STANDBY_TIMEOUT, direct).await.ok().flatten();
+                responses
+                    .extend(response.and_then(|bytes| Some((member, serde_json::from_slice::<Value>(&bytes).ok()?))));
+            }
+        }
         responses.retain(|(_, response)| !response.is_null());
         if let Some((_, name)) = running.iter().find(|(member, _)| responses.iter().all(|(it, _)| it != member)) {
             return Err(format!(
@@ -226,7 +237,10 @@ impl Admin {
                 )
             }
         };
-        format!("{text} {}", self.queues_in_shard(shard, MAX_NAMED_QUEUES).1)
+        let absent = self.node.membership().nodes().into_iter().filter(|node| node.is_standby && !node.is_running);
+        let absent: Vec<_> =
+            absent.map(|node| format!(" Standby {} is down, and may have a newer replica.", node.name)).collect();
+        format!("{text}{} {}", absent.concat(), self.queues_in_shard(shard, MAX_NAMED_QUEUES).1)
     }
 
     /// The number of a shard's queues and delayed exchanges, and a sentence that names up to `limit` of them.

@@ -127,7 +127,7 @@ struct ClusterUsage {
 }
 
 impl ClusterUsage {
-    /// Returns whether every shard and every running node has a report.
+    /// Returns whether every shard and every running node except the standbys has a report.
     async fn poll(&mut self, admin: &mut Admin, selection: &VhostSelection) -> bool {
         let node = Arc::clone(&admin.node);
         let me = node.peers().me();
@@ -135,7 +135,9 @@ impl ClusterUsage {
         let others: Vec<_> = others.map(|other| (other.member, other.name)).collect();
         // The non-durable queues of a node that is down have no successor, and no consumer could drain them.
         self.transient.retain(|&id, _| id == me.raw() || others.iter().any(|(member, _)| member.raw() == id));
-        let (node_count, request) = (others.len() + 1, Request::VhostStorage { vhosts: selection.clone() });
+        let required = others.iter().map(|(member, _)| *member).filter(|member| !node.peers().is_standby(*member));
+        let required: Vec<_> = required.chain([me]).collect();
+        let request = Request::VhostStorage { vhosts: selection.clone() };
         let (own, responses) =
             tokio::join!(own_report(&node, selection), admin.ask_nodes(others, &request, SHORT_TIMEOUT));
         let reports =
@@ -146,7 +148,8 @@ impl ClusterUsage {
             self.transient.extend(report.transient.map(|usage| (member.raw(), usage)));
             self.blocked.extend(report.blocked);
         }
-        self.durable.len() == node.shards().table().shard_ids().len() && self.transient.len() == node_count
+        self.durable.len() == node.shards().table().shard_ids().len()
+            && required.iter().all(|member| self.transient.contains_key(&member.raw()))
     }
 
     fn bytes(&self, vhost: &str) -> u64 {
@@ -210,8 +213,12 @@ impl Admin {
             }
         }
         // A node that has timed out during this request would delay it again.
-        let has_timed_out =
-            self.node.membership().nodes().iter().any(|it| it.is_running && self.silent.contains(&it.name));
+        let has_timed_out = self
+            .node
+            .membership()
+            .nodes()
+            .iter()
+            .any(|it| it.is_running && !it.is_standby && self.silent.contains(&it.name));
         let mut usage = ClusterUsage::default();
         if !unpolled.is_empty() && !has_timed_out && usage.poll(self, selection).await {
             known.extend(unpolled.iter().map(|vhost| (vhost.name().to_owned(), usage.bytes(vhost.name()))));

@@ -583,6 +583,10 @@ fn a_standby_is_not_recovered_while_the_metadata_has_a_majority() {
     names(&placed[0]["voters"])[..2].iter().for_each(|name| cluster.kill(number_of(name)));
     let (succeeded, report) = recover(&cluster, 5, &[]);
     assert!(!succeeded && report.contains("recover_shard"), "{report}");
+    let survivor = cluster.node(number_of(names(&placed[0]["voters"])[2]));
+    eventually("the dry run names the standby", || {
+        survivor.ctl_fails(&["recover_shard", "0"]).1.contains("Standby f is down, and may have a newer replica")
+    });
 }
 
 #[test]
@@ -672,6 +676,8 @@ fn a_standby_serves_no_clients_slows_nothing_and_is_promoted_by_recover() {
     publish_to_all(cluster.node(1), QUEUES, "second");
     cluster.node(3).signal(Signal::STOP);
     publish_to_all(cluster.node(2), QUEUES, "third");
+    let listing = cluster.node(0).ctl(&["list_connections"]);
+    assert!(listing.status.success() && listing.stderr.is_empty(), "{listing:?}");
     cluster.node(3).signal(Signal::CONT);
     eventually("the standby catches up", || cluster.status(0).matches("has all data").count() == 4);
 

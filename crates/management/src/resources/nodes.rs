@@ -122,7 +122,9 @@ pub(crate) fn has_figures(node: &Row) -> bool {
 
 /// Whether sums over these rows cover the whole cluster. Without a quorum, the unreachable nodes may be serving clients.
 pub(crate) fn are_totals_known(admin: &Admin, nodes: &[Row]) -> bool {
-    admin.has_quorum() && nodes.iter().all(|node| has_figures(node) || node["running"] == false)
+    let members = admin.nodes();
+    let is_standby = |node: &Row| members.iter().any(|it| it["standby"] == true && it["name"] == node["name"]);
+    admin.has_quorum() && nodes.iter().all(|node| has_figures(node) || node["running"] == false || is_standby(node))
 }
 
 /// Adds to each node what it leads and how far its replicas lag.

@@ -48,6 +48,9 @@ const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(10);
 /// A disk counts as frozen when its alarm has lasted this long. Syncs overlap, so a very slow disk can keep its alarm although it
 /// completes some of them.
 const FROZEN_AFTER: Duration = Duration::from_secs(5);
+/// A link counts as congested when no clock request of this period has a response. One request is sent per second, so this
+/// allows a round-trip time of one second.
+const CONGESTED_AFTER: Duration = Duration::from_secs(2);
 
 /// A node that has connected since this node started. It need not be a member.
 #[derive(Clone, Debug)]
@@ -78,6 +81,8 @@ pub struct PeerState {
     pub(crate) links: Vec<MemberId>,
     /// The round-trip times of its last clock requests.
     pub(crate) round_trips: RoundTrips,
+    /// When this node sent the newest clock request that has a response, or when the link came up.
+    pub(crate) responsive_at: Duration,
     /// When it will be declared dead. `None` while it is up, and after that declaration.
     dead_at: Option<Duration>,
     /// When its last link ended.
@@ -263,6 +268,14 @@ impl Peers {
         self.standbys.read().contains(&member)
     }
 
+    /// Whether a member is a standby whose link is saturated or stalled. No caller should wait for a response on that link.
+    pub fn is_congested_standby(&self, member: MemberId) -> bool {
+        let is_late = |peer: &PeerState| peer.member == member && self.now() > peer.responsive_at + CONGESTED_AFTER;
+        self.is_standby(member)
+            && self.peer_supports(member, inboxes::FeatureLevel::CLOCKS)
+            && self.states.read().iter().any(is_late)
+    }
+
     pub(crate) fn set_standbys(&self, standbys: &BTreeSet<MemberId>) {
         self.standbys.write().clone_from(standbys);
     }
@@ -434,7 +447,10 @@ impl Peers {
             // A late message could otherwise reopen an ended forwarding session, or replace that of the node's next incarnation.
             replaced.close_and_wait();
         }
-        self.update(member, |peer| (peer.is_up, peer.dead_at, peer.name) = (true, None, name.to_owned()));
+        self.update(member, |peer| {
+            (peer.is_up, peer.dead_at, peer.name) = (true, None, name.to_owned());
+            peer.responsive_at = self.now();
+        });
         true
     }
 
@@ -470,6 +486,7 @@ impl Peers {
                 room_bytes: None,
                 links: Vec::new(),
                 round_trips: RoundTrips::default(),
+                responsive_at: self.now(),
                 dead_at: None,
                 disconnected_at: Duration::ZERO,
                 running_until: Duration::ZERO,

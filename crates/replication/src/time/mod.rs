@@ -226,7 +226,12 @@ impl ClusterTime {
         // A stop of the cluster time must be noticed first, while the samples are from before it.
         self.update_time();
         let sample = Sample::new(report, clock::monotonic_ms());
-        self.peers.update(from, |peer| peer.round_trips.add(sample.age_ms(sample.received_ms)));
+        let round_trip_ms = sample.age_ms(sample.received_ms);
+        let sent_at = self.peers.now().saturating_sub(Duration::from_millis(round_trip_ms));
+        self.peers.update(from, |peer| {
+            peer.round_trips.add(round_trip_ms);
+            peer.responsive_at = sent_at;
+        });
         self.state.lock().add_sample(from, sample);
         self.update_time();
     }

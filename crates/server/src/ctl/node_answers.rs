@@ -198,9 +198,11 @@ fn not_ready(reason: NotReady) -> Refusal {
     }
 }
 
-/// How the other nodes of the cluster are, as they say it, by name. All are asked at the same time.
+/// The statuses of the other running nodes, by name. They are requested concurrently. A standby with a congested link is omitted.
 pub(super) async fn others(app: &App, admin: &Admin) -> BTreeMap<String, Value> {
-    let nodes = admin.nodes().into_iter();
+    let mut congested = app.broker.node().membership().nodes();
+    congested.retain(|node| app.broker.node().peers().is_congested_standby(node.member));
+    let nodes = admin.nodes().into_iter().filter(|node| congested.iter().all(|it| node["name"] != *it.name));
     let others =
         nodes.filter(|node| node.get("is_self").is_some_and(|is_self| *is_self == false) && node["running"] == true);
     let asked: Vec<_> = others
