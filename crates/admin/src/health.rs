@@ -37,6 +37,11 @@ pub enum NotReady {
          recover_shard for the shards that `problems` lists, or stop all nodes and run `warrenmq recover` on one of them"
     )]
     ShardWithoutQuorum,
+    /// The metadata or a shard commits nothing, although a majority of its voters is running.
+    #[error(
+        "a majority needs a node with a frozen disk. Repair that disk or the network, or start the nodes that are down"
+    )]
+    FrozenDisk,
 }
 
 /// The state of a shard's queues, as far as this node can tell without asking their leader.
@@ -79,7 +84,11 @@ impl Admin {
             return Err(NotReady::Removed);
         }
         // With partial replication, one lost shard must not take every node out of service.
-        (self.is_partial() || self.has_quorum()).then_some(()).ok_or(NotReady::ShardWithoutQuorum)
+        let is_partial = self.is_partial();
+        if self.groups().any(|group| (!is_partial || group == durable::METADATA) && self.needs_frozen_disk(group)) {
+            return Err(NotReady::FrozenDisk);
+        }
+        (is_partial || self.reaches_quorum()).then_some(()).ok_or(NotReady::ShardWithoutQuorum)
     }
 
     /// Checks that the node holds or can obtain the metadata lease, which every login needs.
@@ -91,9 +100,20 @@ impl Admin {
         self.node.catch_up(timeout).await.then_some(()).ok_or(NotReady::NoQuorum)
     }
 
-    /// Whether this node is connected to the leader, or to a majority of the voters, of every Raft group.
+    /// Whether this node [reaches a quorum](Self::reaches_quorum) of every Raft group, and none of them needs a frozen disk.
     #[must_use]
     pub fn has_quorum(&self) -> bool {
+        self.reaches_quorum() && !self.groups().any(|group| self.needs_frozen_disk(group))
+    }
+
+    /// Whether a frozen disk blocks the majority of a group. A single node has no majority to lose, and reports only its alarm.
+    fn needs_frozen_disk(&self, group: GroupId) -> bool {
+        self.node.membership().needs_frozen_disk(group) && self.node.peers().members().len() > 1
+    }
+
+    /// Whether this node is connected to the leader, or to a majority of the voters, of every Raft group. Nodes with frozen disks count.
+    #[must_use]
+    pub fn reaches_quorum(&self) -> bool {
         self.groups().all(|group| self.node.membership().has_quorum(group))
     }
 

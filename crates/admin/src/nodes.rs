@@ -147,6 +147,7 @@ impl Admin {
         let (me, connected) = (self.node.peers().me(), self.node.peers().connected());
         // A connected leader is not enough: it keeps its role for a moment after it has lost its majority.
         let has_majority = |group| match membership.configuration(group) {
+            _ if membership.needs_frozen_disk(group) => false,
             unknown if unknown.is_empty() => membership.has_quorum(group),
             // No leader has announced the shard, so these are only its assigned voters.
             _ if durable::group_shard(group).is_some_and(|it| self.node.groups().configuration(it).is_none()) => false,

@@ -131,8 +131,8 @@ impl Admin {
         // A node with a frozen disk still answers heartbeats, and its disk can resume at any time.
         let frozen_refusal = self.blocking_frozen_disks([shard_group(shard)]).map(|disks| {
             format!(
-                "it has no majority without {disks}. Start the nodes that are down, or repair the frozen disks. If neither is \
-                 possible, first stop each node with a frozen disk, and then repeat this command"
+                "it has no majority without {disks}. Start the nodes that are down, or repair the frozen disks or the network. If that is \
+                 impossible, first stop each node with a frozen disk, and then repeat this command"
             )
         });
         if responses.iter().any(|(_, response)| response["has_leader"] == true) {

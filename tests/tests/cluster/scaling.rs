@@ -484,6 +484,7 @@ fn a_shard_with_a_frozen_and_a_stopped_voter_is_reported_and_gets_no_new_queues(
     let http = Http::of(node);
     let is_in_minority = || http.get("/api/queues/%2F/q0")["state"] == "minority";
     eventually("the queue is in a minority", is_in_minority);
+    assert_eq!(http.get("/api/overview")["cluster"]["has_quorum"], false);
     let mut client = Wire::open(node);
     let names = Vec::from_iter((0..QUEUES).map(|number| format!("new{number}")));
     names.iter().for_each(|name| _ = client.call(queue_declare(name).with(|m| m.durable = true)));

@@ -47,10 +47,11 @@ impl Admin {
         };
         if !membership.has_writable_quorum(group) {
             let is_frozen = membership.needs_frozen_disk(group);
-            let state = if is_frozen { "are down or have a frozen disk" } else { "are down" };
+            let state =
+                if is_frozen { "are down or have a frozen disk, or cannot reach each other" } else { "are down" };
             let members = self.node.peers().members();
             let remedy = match voters.iter().all(|voter| members.contains(voter)) {
-                _ if is_frozen => "Start the nodes that are down, and repair the frozen disks",
+                _ if is_frozen => "Start the nodes that are down, and repair the frozen disks and the network",
                 true => "Start those nodes",
                 false => {
                     "Start those nodes. If some have started on empty directories, restart one at a time with its previous data"

@@ -64,7 +64,7 @@ struct Published {
 
 async fn published(call: &mut Call) -> Published {
     let by_exchange = if call.is_without_stats() { BTreeMap::new() } else { call.admin.published().await };
-    Published { by_exchange, is_complete: call.admin.has_quorum() }
+    Published { by_exchange, is_complete: call.admin.reaches_quorum() }
 }
 
 fn exchange(call: &Call, vhost: &str, mut row: Row, published: &Published) -> Result<Value, Failure> {

@@ -124,7 +124,7 @@ pub(crate) fn has_figures(node: &Row) -> bool {
 pub(crate) fn are_totals_known(admin: &Admin, nodes: &[Row]) -> bool {
     let members = admin.nodes();
     let is_standby = |node: &Row| members.iter().any(|it| it["standby"] == true && it["name"] == node["name"]);
-    admin.has_quorum() && nodes.iter().all(|node| has_figures(node) || node["running"] == false || is_standby(node))
+    admin.reaches_quorum() && nodes.iter().all(|node| has_figures(node) || node["running"] == false || is_standby(node))
 }
 
 /// Adds to each node what it leads and how far its replicas lag.

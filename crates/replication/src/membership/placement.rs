@@ -166,18 +166,16 @@ impl Membership {
         self.has_quorum(group) && !self.needs_frozen_disk(group)
     }
 
-    /// Whether a group has a voter with a frozen disk, and its other running voters are no majority. Such a group commits nothing. It
-    /// can keep its leader, because the frozen voter still answers heartbeats.
+    /// Whether a group has a voter with a frozen disk, and its other running voters are no majority or lack the links to form one. Such a
+    /// group commits nothing. It can keep its leader, because the frozen voter still answers heartbeats.
     pub fn needs_frozen_disk(&self, group: GroupId) -> bool {
         let frozen = self.peers.frozen_nodes();
         if frozen.is_empty() {
             return false;
         }
         let configuration = self.configuration(group);
-        // In a partial network partition, the leader can have voters that this node does not reach.
-        let can_write = |voter| !frozen.contains(&voter) && self.peers.is_reached_by_any(voter);
         configuration.voters.iter().chain(&configuration.outgoing).any(|voter| frozen.contains(voter))
-            && !configuration.quorum(can_write)
+            && !self.peers.has_connected_majority(&configuration, &frozen)
     }
 
     /// Whether no leader has announced a shard, and its unreachable replicas can be most of its voters. The assigned voters

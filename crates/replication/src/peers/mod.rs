@@ -3,6 +3,7 @@
 mod disk_alarms;
 mod exchange_link;
 mod features;
+mod links;
 mod pause_detector;
 mod requests;
 mod round_trips;
@@ -14,9 +15,9 @@ use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cluster::MemberId;
 use cluster::formation::Id;
 use cluster::wire::{Class, Outgoing, encode_user};
+use cluster::{Configuration, MemberId};
 use inboxes::{ReplyKey, names};
 use metadata::{NodeRecord, OwnerNode};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
@@ -28,6 +29,7 @@ use topology::StateChange;
 
 use self::disk_alarms::DiskAlarms;
 pub use self::exchange_link::ExchangeLink;
+use self::links::Links;
 use self::pause_detector::PauseDetector;
 use self::requests::Requests;
 pub use self::requests::{IncomingRequest, MAX_QUEUED_REQUESTS};
@@ -332,10 +334,14 @@ impl Peers {
         self.members().into_iter().filter(|node| self.downtime(*node) > timeout).chain(self.frozen_nodes()).collect()
     }
 
-    /// Whether a node is this one, or has a link to this node or to one of its connected peers.
-    pub(crate) fn is_reached_by_any(&self, node: MemberId) -> bool {
-        node == self.me
-            || self.states.read().iter().any(|it| it.is_up && (it.member == node || it.links.contains(&node)))
+    /// Whether a majority of a configuration is running, is not `excluded`, and has links to one of its own nodes.
+    pub(crate) fn has_connected_majority(&self, configuration: &Configuration, excluded: &BTreeSet<MemberId>) -> bool {
+        let mut links = Links::default();
+        let states = self.states.read();
+        let connected = || states.iter().filter(|peer| peer.is_up);
+        links.add(self.me, connected().map(|peer| peer.member).collect());
+        connected().for_each(|peer| links.add(peer.member, peer.links.clone()));
+        links.has_majority(configuration, excluded)
     }
 
     /// Claims disk space on the connected replicas until their next status. Returns `false` if one would have less than `keep_free` left.

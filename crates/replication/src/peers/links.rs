@@ -1,0 +1,55 @@
+//! Which nodes have links to each other, according to this node and its connected peers.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cluster::{Configuration, MemberId};
+
+/// The links that each node reports. An empty list is no evidence, because standbys and older releases report none.
+#[derive(Default)]
+pub(super) struct Links(BTreeMap<MemberId, Vec<MemberId>>);
+
+impl Links {
+    pub(super) fn add(&mut self, node: MemberId, links: Vec<MemberId>) {
+        self.0.insert(node, links);
+    }
+
+    /// Whether a voter can lead a majority without the `excluded` nodes. Raft messages are not relayed, so it needs a link to each
+    /// node of that majority.
+    pub(super) fn has_majority(&self, configuration: &Configuration, excluded: &BTreeSet<MemberId>) -> bool {
+        let is_usable = |voter: MemberId| !excluded.contains(&voter) && self.is_running(voter);
+        configuration.voters.iter().chain(&configuration.outgoing).any(|&leader| {
+            is_usable(leader) && configuration.quorum(|voter| is_usable(voter) && self.may_be_linked(leader, voter))
+        })
+    }
+
+    fn is_running(&self, node: MemberId) -> bool {
+        self.0.contains_key(&node) || self.0.values().any(|links| links.contains(&node))
+    }
+
+    /// A link counts as broken if at least one of its ends has a report, and no end reports the link.
+    fn may_be_linked(&self, one: MemberId, other: MemberId) -> bool {
+        let reports = |from, to| self.0.get(&from).filter(|links| !links.is_empty()).map(|links| links.contains(&to));
+        let ends = [reports(one, other), reports(other, one)];
+        one == other || ends.contains(&Some(true)) || ends == [None, None]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn voters_without_a_link_to_each_other_are_no_majority() {
+        let [a, b, frozen, observer] = [1, 2, 3, 4].map(|raw| MemberId::from_raw(raw).unwrap());
+        let has_majority = |reports: &[(MemberId, Vec<MemberId>)]| {
+            let mut links = Links::default();
+            links.add(observer, vec![a, b, frozen]);
+            reports.iter().for_each(|(node, reported)| links.add(*node, reported.clone()));
+            links.has_majority(&Configuration::of_voters([a, b, frozen]), &BTreeSet::from([frozen]))
+        };
+        assert!(!has_majority(&[(a, vec![frozen, observer]), (b, vec![frozen, observer])]));
+        assert!(!has_majority(&[(a, vec![frozen, observer])]));
+        assert!(has_majority(&[(a, vec![b, observer]), (b, vec![a, observer])]));
+        assert!(has_majority(&[(a, vec![]), (b, vec![])]), "older releases report no links");
+    }
+}
