@@ -28,7 +28,9 @@ impl Links {
 
     /// A link counts as broken if at least one of its ends has a report, and no end reports the link.
     fn may_be_linked(&self, one: MemberId, other: MemberId) -> bool {
-        let reports = |from, to| self.0.get(&from).filter(|links| !links.is_empty()).map(|links| links.contains(&to));
+        let reports = |from: MemberId, to: MemberId| {
+            self.0.get(&from).filter(|links| !links.is_empty()).map(|links| links.contains(&to))
+        };
         let ends = [reports(one, other), reports(other, one)];
         one == other || ends.contains(&Some(true)) || ends == [None, None]
     }
