@@ -701,6 +701,31 @@ fn a_standby_serves_no_clients_slows_nothing_and_is_promoted_by_recover() {
     assert_all_have(cluster.node(4), QUEUES, &["first", "second", "third", "fourth"]);
 }
 
+#[test]
+fn the_first_region_fails_back_with_its_original_node_list() {
+    let mut cluster = start(3, "");
+    publish_to_all(cluster.node(0), 1, "first");
+    join(&mut cluster, "d", "cluster.standby = true\n", 0);
+    eventually("the standby has all data", || cluster.status(0).matches("has all data").count() == 4);
+    (0..4).for_each(|node| cluster.kill(node));
+    let (succeeded, report) = recover(&cluster, 3, &[]);
+    assert!(succeeded, "{report}");
+    cluster.start_one(3);
+    // After a restart, the recovered node no longer contacts its former members.
+    cluster.stop(3);
+    cluster.start_one(3);
+    (0..3).for_each(|node| cluster.lose_disk(node));
+    cluster.start_missing();
+    cluster.is_whole();
+    for node in 0..3 {
+        for command in [&["stop_app"][..], &["reset"], &["join_cluster", cluster.address(3)], &["start_app"]] {
+            cluster.node(node).ctl_ok(command);
+        }
+    }
+    eventually("all nodes have all data", || cluster.status(3).matches("has all data").count() == 4);
+    assert_all_have(cluster.node(0), 1, &["first"]);
+}
+
 /// Fills every shard, and adds a standby that takes hours to fetch that data.
 fn join_slow_standby(cluster: &mut Cluster, name: &str) {
     publish_to_all(cluster.node(0), QUEUES, &"x".repeat(100_000));
