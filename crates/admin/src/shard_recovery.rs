@@ -8,7 +8,7 @@ use cluster::placement::Recovery;
 use cluster::{Configuration, MAX_EPOCH, MemberId, epoch_of};
 use durable::shard_group;
 use node::placement::request_recovery;
-use replication::{FeatureLevel, PeerRequest};
+use replication::{FeatureLevel, PeerRequest, request_directly};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use storage::Term;
@@ -115,7 +115,7 @@ impl Admin {
         for &(member, _) in &running {
             // A standby can have the newest replica, but its link can have a backlog of minutes.
             if self.node.peers().is_standby(member) && responses.iter().all(|(it, _)| *it != member) {
-                let direct = self.node.membership().request_directly(member, PeerRequest::Admin(request.encode()));
+                let direct = request_directly(self.node.membership(), member, PeerRequest::Admin(request.encode()));
                 let response = timeout(STANDBY_TIMEOUT, direct).await.ok().flatten();
                 responses
                     .extend(response.and_then(|bytes| Some((member, serde_json::from_slice::<Value>(&bytes).ok()?))));

@@ -36,6 +36,7 @@ pub use groups::{ClosedGroup, GroupHandle, Groups, INCOMING_GROUP_OFFSET, MAX_ME
 pub use inboxes::FeatureLevel;
 pub use link_tls::{LinkIdentity, LinkTls};
 pub use log_host::{Guest, LogHost, SentTo, Traffic};
+pub use membership::direct_request::request_directly;
 pub use membership::invitation::{Caller, asked_to_join};
 pub use membership::joining::{JoinError, RunningNode, check_join, join_cluster, member_among_peers, running_nodes};
 pub use membership::quorum_check::{HealthyCluster, QuorumCheck, QuorumError, has_majority_without};

@@ -1,6 +1,6 @@
 //! Which cluster this node belongs to, and which nodes are its members.
 
-mod direct_request;
+pub(crate) mod direct_request;
 pub(crate) mod invitation;
 pub(crate) mod joining;
 mod log_comparison;
