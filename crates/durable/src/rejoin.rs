@@ -1,7 +1,7 @@
 //! Gives a data directory a new node ID, so that a node that has lost Raft state can rejoin its cluster as a new member.
 //!
 //! The log, the snapshots and the identity move to `quarantine-N`. Segments and streams stay, because they hold only
-//! committed messages, and the catch-up reuses them. They move too if they can belong to another history than the cluster's.
+//! committed messages, and the catch-up reuses them. They move too without proof that they belong to the cluster's history.
 //!
 //! The new files are written to `rejoin.new`. Renaming that directory to `rejoin` is the commit point. Before it, the stored
 //! data is unchanged. After it, the next start completes the switch before it reads any other file.
@@ -205,6 +205,24 @@ impl PendingRepair {
         let newest = files.iter().filter(|name| name.ends_with(".log")).max();
         let is_kept = |name: &String| Some(name) == newest || self.file.ends_with(name) || name.ends_with(".lost");
         files.iter().filter(|name| !is_kept(name)).try_for_each(|name| remove_obsolete(&DiskFs, &log.join(name)))
+    }
+
+    /// The size of the quarantined log, segments and streams. An unreadable directory counts as empty.
+    #[must_use]
+    pub fn quarantined_bytes(&self, dir: &Path) -> u64 {
+        let quarantine = quarantine_path(dir, self.quarantine);
+        let list = |name: &str| DiskFs.list(&quarantine.join(name)).unwrap_or_default();
+        MESSAGE_DIRECTORIES.into_iter().chain(["log"]).flat_map(list).map(|file| file.bytes).sum()
+    }
+
+    /// Deletes the quarantined segments and streams.
+    ///
+    /// # Errors
+    /// A file cannot be deleted.
+    pub fn delete_messages(&self, dir: &Path) -> io::Result<()> {
+        storage::check_data_dir(dir)?;
+        let quarantine = quarantine_path(dir, self.quarantine);
+        MESSAGE_DIRECTORIES.iter().try_for_each(|name| ignore_missing(fs::remove_dir_all(quarantine.join(name))))
     }
 }
 

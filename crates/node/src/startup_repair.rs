@@ -58,23 +58,27 @@ pub async fn repair(
         return Ok(true);
     }
     tracing::error!(error = %loss, "this node has lost Raft state; waiting for a majority of the other nodes to repair it");
-    let log = open_corrupt_log(settings, identity).map(|(log, _)| log);
-    let log = log
+    let log = open_corrupt_log(settings, identity)
         .inspect_err(|error| tracing::warn!(%error, "cannot compare the corrupt log with those of the other nodes"))
         .ok();
+    let is_log_intact = log.as_ref().is_some_and(|(_, is_corrupt)| !is_corrupt);
+    let log = log.map(|(log, _)| log);
     let mut ends = log.as_ref().map(log_ends).unwrap_or_default();
-    let is_comparable = include_snapshots(dir, &mut ends);
+    let is_comparable = include_snapshots(dir, &mut ends, is_log_intact);
     let cluster = check.wait(settings.durable_shards, &ends, timeout).await?;
+    let has_common_history =
+        is_comparable && ends.keys().all(|group| *group == durable::METADATA || cluster.has_verified(*group));
     let switch = || {
         let rejoin = Rejoin::begin(dir)?;
         if let Some(log) = log {
             save_superseded_messages(dir, &log, &ends, cluster.superseded_groups())?;
         }
         cluster.store_joined(&rejoin.snapshots()?)?;
-        if !is_comparable && cluster.has_restarted_peer() {
+        if !has_common_history {
             // In another history, the same queue IDs and sequence numbers name other messages.
             rejoin.quarantine_messages()?;
-            let note = "its segments and streams are in the quarantine directory, because they cannot be compared with the cluster's";
+            let note =
+                "its segments and streams were quarantined, because the other nodes could not verify their history";
             return rejoin.commit(file, format!("{detail}; {note}"));
         }
         for shard in ShardId::all(settings.durable_shards) {
@@ -85,9 +89,10 @@ pub async fn repair(
     let quarantine = switch().map_err(StartError::from)?;
     tracing::warn!(
         directory = %quarantine.display(),
+        reuses_messages = has_common_history,
         "quarantined the write-ahead log and the snapshots; rejoining the cluster as a new member"
     );
-    if let Err(error) = make_room_for_catch_up(settings, &quarantine) {
+    if let Err(error) = make_room_for_catch_up(settings, !has_common_history && !cluster.has_restarted_peer()) {
         tracing::warn!(%error, "cannot free disk space for the catch-up; delete the quarantine directory if the disk fills up");
     }
     Ok(true)
@@ -100,10 +105,15 @@ fn log_ends(log: &Log) -> LogEnds {
 
 /// Marks the entries in the shards' snapshots as committed. Returns whether the log has them all, so that a comparison of the log also
 /// covers the segments and streams.
-fn include_snapshots(dir: &Path, ends: &mut LogEnds) -> bool {
+fn include_snapshots(dir: &Path, ends: &mut LogEnds, is_log_intact: bool) -> bool {
     let mut is_complete = ends.contains_key(&durable::METADATA);
     for shard in ShardId::all(ShardId::MAX_COUNT) {
-        let Some(applied) = shards::replica_snapshot::applied_index(&DiskFs, dir, shard) else { continue };
+        let Some(applied) = shards::replica_snapshot::applied_index(&DiskFs, dir, shard) else {
+            // An unreadable snapshot can include entries that a corrupt log has lost.
+            let is_missing = matches!(shards::replica_snapshot::path(dir, shard).try_exists(), Ok(false));
+            is_complete &= is_missing || is_log_intact && ends.contains_key(&durable::shard_group(shard));
+            continue;
+        };
         match ends.get_mut(&durable::shard_group(shard)).filter(|end| applied <= end.last.index) {
             Some(end) => {
                 end.committed.index = end.committed.index.max(applied);
@@ -129,21 +139,30 @@ fn save_superseded_messages(dir: &Path, log: &Log, ends: &LogEnds, groups: &[Gro
     Ok(())
 }
 
-/// Deletes the quarantined log early if the disk cannot hold a second copy of it. The catch-up could otherwise never finish, and
+/// Deletes quarantined files early if the disk cannot hold a second copy of them. The catch-up could otherwise never finish, and
 /// its disk alarm would block the publishers of all nodes. The caller has just verified that a majority has the data.
-fn make_room_for_catch_up(settings: &Settings, quarantine: &Path) -> std::io::Result<()> {
-    let (dir, log) = (&settings.data_dir, quarantine.join("log"));
-    let Some(pending) = PendingRepair::load(&DiskFs, dir).filter(|_| log.exists()) else { return Ok(()) };
-    let log_bytes: u64 = DiskFs.list(&log)?.iter().map(|file| file.bytes).sum();
-    let needed = log_bytes + NEW_LOG_FILES * u64::from(settings.log_file_bytes);
+///
+/// The log goes first. Segments and streams follow only with `may_delete_messages`, because a restored majority can lack their messages.
+fn make_room_for_catch_up(settings: &Settings, may_delete_messages: bool) -> std::io::Result<()> {
+    let dir = &settings.data_dir;
+    let Some(pending) = PendingRepair::load(&DiskFs, dir) else { return Ok(()) };
+    let quarantined_bytes = pending.quarantined_bytes(dir);
+    let needed = quarantined_bytes + NEW_LOG_FILES * u64::from(settings.log_file_bytes);
+    let lacks_space = |free_bytes: u64| free_bytes.saturating_sub(settings.disk_free_limit_bytes.bytes()) < needed;
     let free_bytes = DiskFs.free_bytes(dir)?;
-    if free_bytes.saturating_sub(settings.disk_free_limit_bytes.bytes()) < needed {
-        tracing::warn!(
-            free_bytes,
-            log_bytes,
-            "catch-up needs disk space; deleting quarantined write-ahead log files first"
-        );
-        pending.prune_log(dir)?;
+    if !lacks_space(free_bytes) {
+        return Ok(());
+    }
+    tracing::warn!(
+        free_bytes,
+        quarantined_bytes,
+        "catch-up needs disk space; deleting quarantined write-ahead log files first"
+    );
+    pending.prune_log(dir)?;
+    let free_bytes = DiskFs.free_bytes(dir)?;
+    if may_delete_messages && lacks_space(free_bytes) {
+        tracing::warn!(free_bytes, "catch-up needs disk space; deleting quarantined segments and streams first");
+        pending.delete_messages(dir)?;
     }
     Ok(())
 }

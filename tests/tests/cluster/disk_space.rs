@@ -269,6 +269,29 @@ fn a_repair_at_startup_needs_no_room_for_two_logs() {
 }
 
 #[test]
+fn a_repair_without_a_log_needs_no_room_for_two_copies_of_the_segments() {
+    const COUNT: usize = 48;
+    const BATCH: usize = 8;
+    let Some(disk) = SmallDisk::mount(46) else { return };
+    let mut cluster = Cluster::start_as(&format!("{CONFIG}disk_free_limit.absolute = 3MB\n"), |number, setup| {
+        if number == 2 {
+            setup.data_dir = Some(disk.data_dir());
+        }
+    });
+    declare(cluster.node(0));
+    for first in (0..COUNT).step_by(BATCH) {
+        fill_one(cluster.node(0), "queue", first..first + BATCH, large_body);
+        await_compaction(cluster.node(2));
+    }
+    cluster.is_whole();
+    cluster.stop(2);
+    std::fs::remove_dir_all(disk.data_dir().join("log")).expect("the log exists");
+    cluster.start_missing();
+    cluster.is_whole();
+    assert!(!disk.data_dir().join("quarantine-1/segments").exists());
+}
+
+#[test]
 fn a_message_for_which_the_followers_have_no_room_does_not_block_its_shard() {
     let (Some(first), Some(second)) = (SmallDisk::mount(24), SmallDisk::mount(24)) else { return };
     let cluster = Cluster::start_as(TINY_LOG, |number, setup| {

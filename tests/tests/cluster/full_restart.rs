@@ -142,42 +142,106 @@ fn a_late_node_keeps_such_a_message_after_the_others_have_compacted_their_logs()
     assert_keeps_second_message(&continue_without_the_newest_log(true));
 }
 
-/// Node 0 is stopped, and has 40 large messages that the running nodes lack, because they were restored.
-fn restore_majority_from_running_copies() -> Cluster {
-    let mut cluster = Cluster::start_with(CONFIG);
+/// Confirms 40 large messages of one letter, and waits until these nodes have moved them to segments.
+fn publish_and_compact(cluster: &Cluster, letter: &str, nodes: &[usize]) {
+    (0..40).for_each(|_| publish(cluster.node(nodes[0]), &letter.repeat(100_000)));
+    for &number in nodes {
+        await_compaction(cluster.node(number));
+    }
+}
+
+/// Restores nodes 1 and 2 from copies that were taken while they ran. They lose 40 large messages that node 0 has.
+/// `isolate` must stop node 0, or disconnect it.
+fn restore_majority(cluster: &mut Cluster, isolate: impl FnOnce(&mut Cluster)) {
     publish(cluster.node(0), "first");
     cluster.is_whole();
     let copies = tempfile::tempdir().expect("a temporary directory");
     let copy_of = |number: usize| copies.path().join(number.to_string());
     for number in [1, 2] {
-        cluster.node(number).freeze_while(|| copy(&data_dir(&cluster, number), &copy_of(number)));
+        cluster.node(number).freeze_while(|| copy(&data_dir(cluster, number), &copy_of(number)));
     }
     // A compacted entry is known to be committed.
-    (0..40).for_each(|_| publish(cluster.node(0), &"x".repeat(100_000)));
-    await_compaction(cluster.node(0));
-    cluster.kill(0);
+    publish_and_compact(cluster, "x", &[0]);
+    isolate(cluster);
     for number in [1, 2] {
         cluster.lose_disk(number);
-        copy(&copy_of(number), &data_dir(&cluster, number));
+        copy(&copy_of(number), &data_dir(cluster, number));
     }
     cluster.begin_to_start(1);
     [2, 1].into_iter().for_each(|number| cluster.start_one(number));
+}
+
+/// Node 0 is stopped, and has 40 large messages that the running nodes lack, because they were restored.
+fn restore_majority_from_running_copies() -> Cluster {
+    let mut cluster = Cluster::start_with(CONFIG);
+    restore_majority(&mut cluster, |cluster| cluster.kill(0));
     cluster
+}
+
+/// Asserts that the repaired node 0 delivers the `count` messages of the restored nodes, and has quarantined its own.
+fn assert_has_new_history(node: &Node, count: usize) {
+    eventually("the node leads the queue", || node.ctl(&["transfer_leadership", "q", "a"]).status.success());
+    let mut client = Wire::open(node);
+    let initials: String = std::iter::from_fn(|| client.take_text("q")?.chars().next()).collect();
+    assert_eq!(initials, format!("f{}", "y".repeat(count)));
+    assert!(!files(&node.data_dir().join("quarantine-1/segments"), ".segment").is_empty());
+}
+
+fn repair_without_log(cluster: &mut Cluster) {
+    fs::remove_dir_all(data_dir(cluster, 0).join("log")).expect("the log exists");
+    cluster.start_one(0);
+    cluster.is_whole();
 }
 
 #[test]
 fn a_node_without_its_log_does_not_reuse_the_segments_of_another_history() {
     let mut cluster = restore_majority_from_running_copies();
-    (0..40).for_each(|_| publish(cluster.node(1), &"y".repeat(100_000)));
-    [1, 2].into_iter().for_each(|number| await_compaction(cluster.node(number)));
-    fs::remove_dir_all(data_dir(&cluster, 0).join("log")).expect("the log exists");
-    cluster.start_one(0);
-    cluster.is_whole();
-    eventually("the node leads the queue", || cluster.node(0).ctl(&["transfer_leadership", "q", "a"]).status.success());
-    let mut client = Wire::open(cluster.node(0));
-    let initials: String = std::iter::from_fn(|| client.take_text("q")?.chars().next()).collect();
-    assert_eq!(initials, format!("f{}", "y".repeat(40)));
-    assert!(!files(&data_dir(&cluster, 0).join("quarantine-1/segments"), ".segment").is_empty());
+    publish_and_compact(&cluster, "y", &[1, 2]);
+    repair_without_log(&mut cluster);
+    assert_has_new_history(cluster.node(0), 40);
+}
+
+#[test]
+fn a_node_that_has_met_the_restored_nodes_does_not_reuse_its_segments() {
+    let config = format!("{CONFIG}cluster.full_restart_timeout = 500\n");
+    let (mut cluster, proxies) = Cluster::start_with_proxies(&config, |_| {});
+    restore_majority(&mut cluster, |_| (1..3).for_each(|number| proxies.sever(0, number)));
+    publish_and_compact(&cluster, "y", &[1, 2]);
+    proxies.unblock(&[(0, 1), (1, 0), (0, 2), (2, 0)]);
+    let log = cluster.gives_up(0);
+    assert!(log.contains("diverges"), "{log}");
+    repair_without_log(&mut cluster);
+    assert_has_new_history(cluster.node(0), 40);
+}
+
+#[test]
+fn a_corrupt_node_does_not_reuse_its_segments_if_the_restored_nodes_have_an_earlier_term() {
+    let mut cluster = Cluster::start_with(&format!("{CONFIG}cluster.full_restart_timeout = 500\n"));
+    restore_majority(&mut cluster, |cluster| {
+        // Each restart skips a random number of terms. The restored nodes skip once, and almost always stay below the sum.
+        for _ in 0..3 {
+            (0..3).for_each(|number| cluster.kill(number));
+            cluster.start_missing();
+            cluster.is_whole();
+        }
+        cluster.stop(0);
+    });
+    (0..2).for_each(|_| publish_and_compact(&cluster, "y", &[1, 2]));
+    let dir = data_dir(&cluster, 0);
+    // The run histories would reveal the restore before the logs are compared.
+    for file in files(&dir.join("snapshots"), ".snapshot") {
+        if file.file_name().is_some_and(|name| name.to_string_lossy().starts_with("runs.")) {
+            fs::remove_file(file).expect("the file exists");
+        }
+    }
+    flip(&newest_log_file(&dir), 20);
+    // The result depends on the terms, and on the commit index that the node has stored.
+    match Node::try_start(cluster.setup(0).clone()) {
+        Ok(node) => assert_has_new_history(&node, 80),
+        Err(refusal) => {
+            assert!(refusal.reason().contains("committed data that the other nodes lack"), "{}", refusal.reason());
+        }
+    }
 }
 
 #[test]

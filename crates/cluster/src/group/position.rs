@@ -1,6 +1,6 @@
 //! Compares the log of a stopped member with a leader's, without an exchange of entries.
 
-use storage::{GroupId, Log};
+use storage::{GroupId, Index, Log};
 
 use super::Group;
 use super::hard_state::HardState;
@@ -31,16 +31,27 @@ impl StoredEnd {
         let status = log.status(group)?;
         let hard = HardState::decode(&status.hard_state).ok()?;
         let (compacted, compacted_term) = status.compacted;
-        // Corruption can hide that an entry was replaced, so the term of the entry itself would not be a certain bound.
-        let (min_term, max_term) = (compacted_term.0, hard.term.max(compacted_term.0));
-        let committed = Position { index: hard.commit.max(compacted.0), min_term, max_term };
-        let last_term = log.term(group, status.last).map(|term| term.0).filter(|term| *term > 0);
+        let (index, max_term) = (hard.commit.max(compacted.0), hard.term.max(compacted_term.0));
+        let term_at = |index: Index| if index == compacted { Some(compacted_term) } else { log.term(group, index) };
+        // Corruption can hide that an entry was replaced, so its term is certain only if the member has seen no later one.
+        let is_current = term_at(Index(index)).is_some_and(|term| term.0 == max_term);
+        let min_term = if is_current { max_term } else { compacted_term.0 };
+        let committed = Position { index, min_term, max_term };
+        let last_term = term_at(status.last).map(|term| term.0).filter(|term| *term > 0);
         let (min_term, max_term) = last_term.map_or((min_term, max_term), |term| (term, term));
         Some(Self { committed, last: Position { index: status.last.0, min_term, max_term } })
     }
 }
 
 impl Group {
+    /// Whether this log certainly has the entry, and has committed it. Both logs are then identical up to that entry.
+    ///
+    /// A later entry of the same term proves a compacted one, because a single leader has written both.
+    pub(crate) fn has_committed_entry(&self, Position { index, min_term, max_term }: Position) -> bool {
+        let term = self.raft.raft.raft_log.term(index.max(self.compacted()));
+        index <= self.committed() && min_term == max_term && term.is_ok_and(|term| term > 0 && term == min_term)
+    }
+
     /// Whether this log can have the entry. A compacted entry is compared with the recorded term starts.
     pub(crate) fn may_have(&self, Position { index, min_term, max_term }: Position) -> bool {
         let term_at = |index| self.raft.raft.raft_log.term(index).ok().filter(|term| *term > 0);

@@ -363,6 +363,11 @@ impl Node {
         self.groups.get(&group).is_some_and(|group| !group.lock().may_have(position))
     }
 
+    /// Whether this member has a replica of the group that has certainly committed the entry.
+    pub fn has_committed_entry(&self, group: GroupId, position: crate::Position) -> bool {
+        self.groups.get(&group).is_some_and(|group| group.lock().has_committed_entry(position))
+    }
+
     /// Takes an element of [`Node::record_term_starts`] from an earlier run.
     pub fn add_term_start(&mut self, group: GroupId, start: crate::TermStart) {
         self.with_group(group, |group, _| group.add_term_start(start));

@@ -15,6 +15,8 @@ use crate::groups::Groups;
 pub(super) const DIVERGED_FLAG: u32 = 1 << 30;
 /// Marks a group whose leader lacks the member's last entry.
 pub(super) const SUPERSEDED_FLAG: u32 = 1 << 29;
+/// Marks a group whose leader has committed the member's last entry. Earlier releases ignore the mark, and never send it.
+pub(super) const VERIFIED_FLAG: u32 = 1 << 27;
 /// The numbers in the record of one group: the group, and the three fields of two positions.
 const RECORD_NUMBERS: usize = 7;
 
@@ -47,13 +49,18 @@ pub(super) fn decode(bytes: &[u8]) -> LogEnds {
     numbers.as_chunks().0.iter().filter_map(record).collect()
 }
 
-/// The marked number of a group that this node leads, if its log lacks entries of `member`.
+/// The marked number of a group that this node leads. `None` if the comparison with the log of `member` is inconclusive.
 pub(super) fn compare(groups: &Groups, member: MemberId, group: GroupId, end: StoredEnd) -> Option<u32> {
     let lacks = |position| groups.inspect(|node| node.lacks(group, position)) == Some(true);
     // `recover_shard` removes the lost replicas, and gives up their entries on purpose.
     let is_replica = groups.view(group).is_some_and(|view| view.configuration.contains(member));
-    if is_replica && lacks(end.committed) {
+    // The term of the last entry is known more precisely.
+    let committed = if end.last.index == end.committed.index { end.last } else { end.committed };
+    if is_replica && lacks(committed) {
         return Some(DIVERGED_FLAG | group.0);
     }
-    lacks(end.last).then_some(SUPERSEDED_FLAG | group.0)
+    if lacks(end.last) {
+        return Some(SUPERSEDED_FLAG | group.0);
+    }
+    groups.inspect(|node| node.has_committed_entry(group, end.last))?.then_some(VERIFIED_FLAG | group.0)
 }

@@ -6,7 +6,7 @@
 //! | Message | Contents, little-endian |
 //! |---|---|
 //! | Request | The byte 3 and the member ID (u64). A repair adds its cluster ID (16 bytes), and for each group its number, and the index and the lowest and highest possible term of its last committed and its last entry (u64 each). |
-//! | Response | The byte 3, 1 if the member belongs to the cluster (u8), the groups (u32 each) that do not need it, the [marked](super::log_comparison) groups that lack its entries, and 2^31 plus the number of shards (u32) |
+//! | Response | The byte 3, 1 if the member belongs to the cluster (u8), the groups (u32 each) that do not need it, the [marked](super::log_comparison) groups that have or lack its entries, and 2^31 plus the number of shards (u32) |
 //!
 //! A group does not need the member if the responder leads it and a majority without the member has all its committed entries, or if the
 //! member has no replica of it.
@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::ShardMap;
 use super::invitation::{Caller, asked_to_join};
-use super::log_comparison::{self, DIVERGED_FLAG, LogEnds, SUPERSEDED_FLAG};
+use super::log_comparison::{self, DIVERGED_FLAG, LogEnds, SUPERSEDED_FLAG, VERIFIED_FLAG};
 use super::run_histories::RunHistories;
 use super::stored_formation::{Contacts, StoredFormation, store_joined};
 use super::superseded_addresses::superseded_addresses;
@@ -90,11 +90,12 @@ pub struct HealthyCluster {
     id: Id,
     contacts: Contacts,
     superseded: Vec<GroupId>,
+    verified: Vec<GroupId>,
     has_restarted_peer: bool,
 }
 
 impl HealthyCluster {
-    /// Whether a peer has restarted since the member last ran. Only then can it run on an older copy of its data.
+    /// Whether a peer has restarted since the member last heard of it. `false` does not prove a common history.
     #[must_use]
     pub fn has_restarted_peer(&self) -> bool {
         self.has_restarted_peer
@@ -104,6 +105,12 @@ impl HealthyCluster {
     #[must_use]
     pub fn superseded_groups(&self) -> &[GroupId] {
         &self.superseded
+    }
+
+    /// Whether the leader of a group has committed the member's last entry, which proves a common history up to that entry.
+    #[must_use]
+    pub fn has_verified(&self, group: GroupId) -> bool {
+        self.verified.contains(&group)
     }
 
     /// Makes the node that owns `snapshots` join this cluster when it starts.
@@ -258,10 +265,13 @@ impl QuorumCheck {
         let has_restarted_peer = self.histories.has_restarted_peer();
         let superseded = groups.range(SUPERSEDED_FLAG..DIVERGED_FLAG).filter(|_| has_restarted_peer);
         let superseded = superseded.map(|group| GroupId(group - SUPERSEDED_FLAG)).collect();
+        let verified =
+            groups.range(VERIFIED_FLAG..CONNECTED_MARK).map(|group| GroupId(group - VERIFIED_FLAG)).collect();
         Ok(HealthyCluster {
             id,
             contacts: self.addresses.clone().into_iter().collect(),
             superseded,
+            verified,
             has_restarted_peer,
         })
     }
