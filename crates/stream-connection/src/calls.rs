@@ -154,17 +154,10 @@ impl Connection {
             Call::ExchangeCommandVersions(versions) => return self.exchange_versions(correlation, &versions),
             Call::StreamStats { stream } => return self.stream_stats(correlation, stream).await,
             Call::QueryPublisherSequence { reference, stream } => match self.readable(stream).await {
-                Ok(stream) if self.must_ask_leader(&stream) => {
-                    match self.ask_leader(&stream, StreamLookup::PublishingId(reference.into())).await {
-                        Ok(id) => number(Code::Ok, id.unwrap_or(0)),
-                        Err(code) => number(code, 0),
-                    }
-                }
-                // With a sequence that is out of date, new messages would get old ids, and be dropped as doubles.
-                Ok(stream) if !self.catch_up(&stream).await => number(Code::StreamNotAvailable, 0),
-                Ok(stream) => {
-                    number(Code::Ok, self.node.shards().stream(&stream).publisher_sequence(reference).unwrap_or(0))
-                }
+                Ok(stream) => match self.latest_publishing_id(&stream, reference).await {
+                    Ok(id) => number(Code::Ok, id.unwrap_or(0)),
+                    Err(code) => number(code, 0),
+                },
                 Err(code) => number(code, 0),
             },
             Call::QueryOffset { reference, stream } => match self.readable(stream).await {
@@ -211,7 +204,24 @@ impl Connection {
         answer::response_with(self.output.buffer(), key, correlation, code, |writer| writer.u64(number));
     }
 
-    /// Waits for what others have stored in a stream, on whichever node. While the disk is short nothing is published, and nothing is written for a question.
+    /// The last publishing ID of a reference. With an outdated ID, the publisher would reuse IDs, and the leader would confirm and drop
+    /// its new messages as duplicates. This query therefore commits a barrier even during a disk alarm.
+    async fn latest_publishing_id(&mut self, stream: &QueueRecord, reference: &str) -> Result<Option<u64>, Code> {
+        if self.must_ask_leader(stream) {
+            return self.ask_leader(stream, StreamLookup::PublishingId(reference.into())).await;
+        }
+        if !self.client.catch_up(stream).await {
+            return Err(Code::StreamNotAvailable);
+        }
+        let replica = self.node.shards().stream(stream);
+        let id = replica.publisher_sequence(reference);
+        // The replica is checked after the read, because a stream is empty after its replica has closed.
+        let has_closed = replica.has_ended() || self.node.shards().is_remote_stream(stream);
+        if has_closed { Err(Code::StreamNotAvailable) } else { Ok(id) }
+    }
+
+    /// Waits until the local replica has the offsets that clients have stored through any node. During a disk alarm it writes no barrier,
+    /// so the replica can be outdated.
     async fn catch_up(&mut self, stream: &QueueRecord) -> bool {
         let has_passed = self.node.alarms().is_disk_short() || self.client.catch_up(stream).await;
         // A replica that has closed meanwhile has no data.
@@ -230,10 +240,11 @@ impl Connection {
             || self.node.alarms().is_disk_short() && stream.location.shard().is_some_and(is_follower)
     }
 
-    /// Looks up a number at the leader of a stream. The publishes and offsets that this node has sent precede it.
+    /// Looks up a number at the leader of a stream. The publishes and offsets that this node has sent precede it. During a disk alarm,
+    /// that holds only for a [publishing ID](Self::latest_publishing_id).
     async fn ask_leader(&mut self, stream: &QueueRecord, lookup: StreamLookup) -> Result<Option<u64>, Code> {
         let ask = async {
-            if !self.node.alarms().is_disk_short() {
+            if matches!(lookup, StreamLookup::PublishingId(_)) || !self.node.alarms().is_disk_short() {
                 self.client.commit(stream, self.node.connections().new_id()).await;
             }
             shards::look_up_in_stream(self.node.shards().context(), stream, lookup).await

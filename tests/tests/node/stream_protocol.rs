@@ -161,6 +161,19 @@ fn publishers_are_refused_by_the_disk_alarm_and_not_by_that_of_memory() {
 }
 
 #[test]
+fn a_sequence_query_waits_for_unconfirmed_messages_during_a_disk_alarm() {
+    let node = Node::start_with(&format!("{WITH_STREAMS}message_log.sync_delay = 500\n"));
+    let (mut publisher, mut other) = (StreamClient::open(&node), StreamClient::open(&node));
+    publisher.create("s");
+    publisher.publisher(1, "p", "s");
+    publisher.0.publish(1, [Message { id: 7, filter_value: None, body: b"m" }]).expect("the message is sent");
+    // The response shows that the node has read the message.
+    assert_eq!(publisher.code(&Call::DeletePublisher { publisher: 2 }), Code::PublisherDoesNotExist);
+    node.ctl_ok(&["eval", "rabbit_alarm:set_alarm({{resource_limit, disk, node()}, []})."]);
+    assert_eq!(other.number(&Call::QueryPublisherSequence { reference: "p", stream: "s" }), 7);
+}
+
+#[test]
 fn of_single_active_consumers_the_next_one_goes_on_where_it_likes() {
     let node = node();
     let (mut first, mut second) = (StreamClient::open(&node), StreamClient::open(&node));
