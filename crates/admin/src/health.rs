@@ -12,6 +12,8 @@ use crate::Admin;
 const READINESS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The same for the HTTP API, which has already waited for the leader when it accepted the request.
 const HTTP_READINESS_TIMEOUT: Duration = Duration::from_millis(150);
+/// The next step when a majority needs a frozen disk. It omits the forced recoveries, which can lose messages.
+const FROZEN_DISK_REMEDY: &str = "Repair that disk or the network, or start the nodes that are down";
 
 /// Why a running node cannot serve clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -38,9 +40,7 @@ pub enum NotReady {
     )]
     ShardWithoutQuorum,
     /// The metadata or a shard commits nothing, although a majority of its voters is running.
-    #[error(
-        "a majority needs a node with a frozen disk. Repair that disk or the network, or start the nodes that are down"
-    )]
+    #[error("a majority needs a node with a frozen disk. {}", FROZEN_DISK_REMEDY)]
     FrozenDisk,
 }
 
@@ -79,14 +79,15 @@ impl Admin {
         if self.node.are_listeners_suspended() {
             return Err(NotReady::ListenersSuspended);
         }
-        self.check_metadata_lease().await?;
-        if self.node.membership().is_removed_or_returning() {
-            return Err(NotReady::Removed);
-        }
         // With partial replication, one lost shard must not take every node out of service.
         let is_partial = self.is_partial();
         if self.groups().any(|group| (!is_partial || group == durable::METADATA) && self.needs_frozen_disk(group)) {
             return Err(NotReady::FrozenDisk);
+        }
+        // A frozen disk can also block the lease, so the more specific cause is checked first.
+        self.check_metadata_lease().await?;
+        if self.node.membership().is_removed_or_returning() {
+            return Err(NotReady::Removed);
         }
         (is_partial || self.reaches_quorum()).then_some(()).ok_or(NotReady::ShardWithoutQuorum)
     }
@@ -104,6 +105,18 @@ impl Admin {
     #[must_use]
     pub fn has_quorum(&self) -> bool {
         self.reaches_quorum() && !self.groups().any(|group| self.needs_frozen_disk(group))
+    }
+
+    /// Describes [`NotReady::FrozenDisk`] with the names of the nodes, if the majority of any Raft group needs a frozen disk.
+    #[must_use]
+    pub fn frozen_disk_outage(&self) -> Option<String> {
+        self.frozen_disk_outage_of(self.groups())
+    }
+
+    /// Like [`Self::frozen_disk_outage`], for some groups.
+    pub(crate) fn frozen_disk_outage_of(&self, groups: impl IntoIterator<Item = GroupId>) -> Option<String> {
+        let disks = self.blocking_frozen_disks(groups.into_iter().filter(|group| self.needs_frozen_disk(*group)))?;
+        Some(format!("a majority needs {disks}. {FROZEN_DISK_REMEDY}"))
     }
 
     /// Whether a frozen disk blocks the majority of a group. A single node has no majority to lose, and reports only its alarm.

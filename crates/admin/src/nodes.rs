@@ -153,8 +153,10 @@ impl Admin {
             _ if durable::group_shard(group).is_some_and(|it| self.node.groups().configuration(it).is_none()) => false,
             configuration => configuration.quorum(|voter| voter == me || connected.contains(&voter)),
         };
-        if !self.groups().all(|group| has_majority(group) || is_elsewhere(group)) {
-            let reason = crate::NotReady::ShardWithoutQuorum;
+        let blocked: Vec<_> = self.groups().filter(|group| !has_majority(*group) && !is_elsewhere(*group)).collect();
+        if !blocked.is_empty() {
+            let reason =
+                self.frozen_disk_outage_of(blocked).unwrap_or_else(|| crate::NotReady::ShardWithoutQuorum.to_string());
             return Err(AdminError::Unavailable(format!("node {name} was not removed, because {reason}")));
         }
         let record = self.audit("node.remove", "", name);

@@ -250,6 +250,14 @@ fn a_reset_does_not_leave_a_majority_that_needs_a_frozen_disk() {
         let problems = String::from_utf8_lossy(&cluster.node(1).ctl(&["problems"]).stdout).into_owned();
         problems.contains("a majority needs the frozen disk of node a") && !problems.contains("forget_cluster_node")
     });
+    let node = cluster.node(1);
+    let names_disk =
+        |text: &str| text.contains("a majority needs the frozen disk of node a") && !text.contains("recover");
+    eventually("the status names the disk", || names_disk(&node.ctl_ok(&["cluster_status"])));
+    let (_, refusal) = node.ctl_fails(&["forget_cluster_node", "c"]);
+    assert!(refusal.contains("was not removed") && names_disk(&refusal), "{refusal}");
+    let (_, reason) = node.ctl_fails(&["check_readiness"]);
+    assert!(reason.contains("a majority needs a node with a frozen disk"), "{reason}");
     fs::remove_file(&hanging).expect("the test's own file");
 }
 

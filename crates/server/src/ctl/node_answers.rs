@@ -35,6 +35,7 @@ pub(super) async fn answer(admin: &Admin, app: &App, request: &Request) -> Resul
             let (nodes, others) = tokio::join!(of_progress.nodes_with_progress(), others(app, admin));
             status["nodes"] = json!(nodes);
             status["has_quorum"] = admin.has_quorum().into();
+            status["frozen_disk_outage"] = admin.frozen_disk_outage().into();
             status["placement"] = admin.placement();
             status["others"] = json!(others);
             status["feature_flags"] = feature_flags().into_iter().map(Value::Object).collect();

@@ -327,7 +327,9 @@ fn cluster_text(status: &Value) -> String {
     let led = led
         .map(|(node, count)| format!("{}: leads {count} durable shards, {}\n", cell(&node["name"]), replication(node)));
     let mut led: String = led.collect();
-    if status["has_quorum"] == false {
+    if let Some(outage) = status["frozen_disk_outage"].as_str() {
+        let _ = writeln!(led, "\nNo quorum: {outage}.");
+    } else if status["has_quorum"] == false {
         led.push_str("\nNo quorum: this node cannot reach a majority. If the other nodes are permanently lost, see `warrenmq recover`.\n");
     }
     let led = if led.is_empty() { led } else { format!("Replicas\n\n{led}\n") };
