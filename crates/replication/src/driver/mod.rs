@@ -97,7 +97,9 @@ impl Driver {
                 membership.poll_move_guard();
                 self.time.update_time();
             }
-            if groups.tick(STATUS_INTERVAL).await {
+            // With a long election timeout, Raft ticks are further apart than statuses.
+            let until_status = (status_sent_at + STATUS_INTERVAL).saturating_sub(peers.now());
+            if groups.tick(until_status).await {
                 membership.restart_guard().poll_voter_wait(membership.formation());
                 groups.update_term_starts();
                 let is_cut_off = self.is_cut_off();

@@ -291,10 +291,10 @@ impl Groups {
         !ends.is_empty()
     }
 
-    /// Waits for the next Raft tick and runs it. While the groups are not open, it returns `false` within `idle_timeout`.
-    pub(crate) async fn tick(&self, idle_timeout: Duration) -> bool {
+    /// Waits for the next Raft deadline, but at most `max_wait`, and advances the timers. Returns `false` while the groups are not open.
+    pub(crate) async fn tick(&self, max_wait: Duration) -> bool {
         let deadline = self.inspect(Node::deadline);
-        let delay = deadline.map_or(idle_timeout, |deadline| deadline.saturating_sub(self.peers.now()));
+        let delay = deadline.map_or(max_wait, |deadline| deadline.saturating_sub(self.peers.now()).min(max_wait));
         let _ = tokio::time::timeout(delay, self.deadline_changed.notified()).await;
         deadline.is_some() && self.with_node(|node, now| node.tick(now)).is_some()
     }
