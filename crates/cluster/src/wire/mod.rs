@@ -75,6 +75,11 @@ impl Outgoing {
         self.parts.iter().all(Bytes::is_empty)
     }
 
+    /// Whether [`encode_user`] has encoded the message, in any class.
+    pub fn is_user(&self) -> bool {
+        self.parts.first().and_then(|head| head.first()) == Some(&KIND_USER)
+    }
+
     /// The message as one contiguous buffer. It copies the bytes if there are several parts.
     pub fn to_bytes(&self) -> Bytes {
         match &self.parts[..] {

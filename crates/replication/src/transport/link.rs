@@ -34,6 +34,8 @@ const MAX_IO_SLICES: usize = 64;
 const SHORT_BYTES: usize = 4096;
 /// The most bytes of Raft entries in the outbox. Further appends are dropped.
 const MAX_APPEND_BYTES: usize = 32 << 20;
+/// The most bytes of control messages in the outbox. They are small and have priority, so only a stalled connection reaches it.
+const MAX_CONTROL_BYTES: usize = 4 << 20;
 
 thread_local! {
     /// While this thread corks: the links that it has to write.
@@ -89,7 +91,7 @@ impl Drop for CloseOnDrop {
 impl Link {
     pub(crate) fn new(initiator: [u8; 16], writer: Writer) -> Arc<Self> {
         // User messages must not be dropped. The flow control of client connections bounds them.
-        let limits = OutboxLimits([4 << 20, MAX_APPEND_BYTES, usize::MAX / 2, 8 << 20]);
+        let limits = OutboxLimits([MAX_CONTROL_BYTES, MAX_APPEND_BYTES, usize::MAX / 2, 8 << 20]);
         Arc::new(Self {
             outbox: Mutex::new(Outbox::new(limits)),
             socket: Mutex::new(Sending {
@@ -118,15 +120,18 @@ impl Link {
         socket.tcp = Some(tcp);
     }
 
-    /// Writes or queues a message.
+    /// Writes or queues a message. Raft repeats a message that the outbox refuses. A user message of any class is repeated only on the
+    /// next link, so its refusal closes this one.
     pub(crate) fn send(self: &Arc<Self>, message: Outgoing) {
         self.sent_bytes.fetch_add(message.len(), Ordering::Relaxed);
-        let (is_users, is_short) = (message.class == Class::User, message.len() <= SHORT_BYTES);
+        let (is_user, is_short) = (message.is_user(), message.len() <= SHORT_BYTES);
         let was_empty = {
             let mut outbox = self.outbox.lock();
             let was_empty = outbox.waiting() == 0;
-            if !outbox.push(message) && is_users {
-                tracing::error!("inter-node message is too large; closing the inter-node connection");
+            if !outbox.push(message) && is_user && !self.is_closed() {
+                tracing::error!(
+                    "inter-node message is too large, or the send queue is full; closing the inter-node connection"
+                );
                 self.close();
             }
             was_empty
@@ -299,7 +304,7 @@ mod tests {
     use std::time::Duration;
 
     use cluster::link::Inbox;
-    use cluster::wire::encode_user;
+    use cluster::wire::{NodeStatus, encode_status, encode_user};
     use tokio::io::AsyncReadExt;
 
     use super::*;
@@ -328,6 +333,17 @@ mod tests {
                 sent_at = None;
             }
         }
+    }
+
+    #[test]
+    fn a_refused_user_message_of_the_control_class_closes_the_link() {
+        // No writer task runs, so the outbox stays full.
+        let link = Link::new([0; 16], Box::new(tokio::io::sink()));
+        link.send(encode_user([Bytes::from(vec![0; MAX_CONTROL_BYTES])], Class::Control));
+        link.send(encode_status(NodeStatus::default()));
+        assert!(!link.is_closed());
+        link.send(encode_user([Bytes::new()], Class::Control));
+        assert!(link.is_closed());
     }
 
     #[test]
