@@ -88,10 +88,10 @@ impl HostTenant {
 }
 
 impl Tenant for HostTenant {
-    fn synced(&mut self, elapsed: Duration) {
+    fn synced(&mut self, elapsed: Duration, is_device_slow: bool) {
         Link::uncork();
         self.start_runtime();
-        self.policy.synced(elapsed);
+        self.policy.synced(elapsed, is_device_slow);
         self.decide(Instant::now());
     }
 

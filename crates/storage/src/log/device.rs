@@ -9,8 +9,10 @@ use std::time::Duration;
 const SLOW_SYNC: Duration = Duration::from_micros(600);
 /// The allowance for each byte of a sync: 250 MB/s.
 const TIME_PER_BYTE: Duration = Duration::from_nanos(4);
-/// The class changes when one kind of sync has outnumbered the other by this many. Single stalls do not change it.
+/// The class changes when the score has moved by this much. A slow sync adds one, so single stalls do not change it.
 const HYSTERESIS: u8 = 32;
+/// What a fast sync subtracts. A busy CPU delays most syncs of a fast device, but a slow device has almost no fast syncs.
+const FAST_SYNC_WEIGHT: u8 = 4;
 /// Syncs overlap until this many in a row have had no submission waiting behind them.
 const CONTENTION_MEMORY: u8 = 32;
 
@@ -28,7 +30,7 @@ impl Device {
     /// Records a completed sync. `is_contended`: another submission arrived before it completed.
     pub(super) fn record(&mut self, elapsed: Duration, bytes: u32, is_contended: bool) {
         let is_slow = elapsed > SLOW_SYNC + TIME_PER_BYTE * bytes;
-        self.score = if is_slow { HYSTERESIS.min(self.score + 1) } else { self.score.saturating_sub(1) };
+        self.score = if is_slow { HYSTERESIS.min(self.score + 1) } else { self.score.saturating_sub(FAST_SYNC_WEIGHT) };
         self.is_slow = if self.is_slow { self.score > 0 } else { self.score == HYSTERESIS };
         self.overlap_credit = if is_contended { CONTENTION_MEMORY } else { self.overlap_credit.saturating_sub(1) };
     }
@@ -66,6 +68,16 @@ mod tests {
     }
 
     #[test]
+    fn a_device_with_one_fast_sync_in_four_is_fast() {
+        let mut device = Device::default();
+        for _ in 0..100 {
+            record(&mut device, 1, FAST, 1000, true);
+            record(&mut device, 3, SLOW, 1000, true);
+            assert!(!device.is_slow());
+        }
+    }
+
+    #[test]
     fn syncs_overlap_only_while_the_device_is_slow_and_contended() {
         let mut device = Device::default();
         record(&mut device, HYSTERESIS, SLOW, 1000, false);
@@ -74,7 +86,7 @@ mod tests {
         assert!(device.wants_overlap());
         record(&mut device, CONTENTION_MEMORY, SLOW, 1000, false);
         assert!(!device.wants_overlap());
-        record(&mut device, HYSTERESIS - 1, FAST, 1000, true);
+        record(&mut device, HYSTERESIS / FAST_SYNC_WEIGHT - 1, FAST, 1000, true);
         assert!(device.wants_overlap());
         record(&mut device, 1, FAST, 1000, true);
         assert!(!device.is_slow() && !device.wants_overlap());

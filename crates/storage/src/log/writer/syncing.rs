@@ -73,7 +73,7 @@ impl Writer {
             self.device.record(elapsed, bytes, is_contended);
         }
         if let Some(tenant) = &mut self.tenant {
-            tenant.synced(elapsed);
+            tenant.synced(elapsed, self.device.is_slow());
         }
     }
 }
