@@ -32,6 +32,8 @@ use crate::wire::{NodeMessage, PeerRequest};
 
 /// How often a node broadcasts its status, which is also the heartbeat of its links.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+/// With a long election timeout, Raft ticks are seconds apart. A longer sleep would delay the status, and count as a process pause.
+const MAX_TIMER_SLEEP: Duration = Duration::from_millis(100);
 
 /// The tasks of the replication layer: its timer and its inter-node connections.
 pub struct Driver {
@@ -97,9 +99,7 @@ impl Driver {
                 membership.poll_move_guard();
                 self.time.update_time();
             }
-            // With a long election timeout, Raft ticks are further apart than statuses.
-            let until_status = (status_sent_at + STATUS_INTERVAL).saturating_sub(peers.now());
-            if groups.tick(until_status).await {
+            if groups.tick(MAX_TIMER_SLEEP).await {
                 membership.restart_guard().poll_voter_wait(membership.formation());
                 groups.update_term_starts();
                 let is_cut_off = self.is_cut_off();
