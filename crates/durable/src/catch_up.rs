@@ -2,10 +2,11 @@
 //!
 //! The snapshot names the live messages of each queue, but its locations refer to the other node's files. A message can
 //! be local in two ways: the current replica still has it, or it is in an *uncounted* segment, which an earlier step of
-//! the catch-up has written. Everything else must be fetched.
+//! the catch-up has written. Everything else must be fetched. The Raft log does not cover uncounted segments, so the catch-up
+//! first compares a [`sample`] of each with another replica.
 
 use queue::{Chunk, ChunkKind, Intervals, QueueId, Shard};
-use storage::{FileId, SegmentNumber, StorageError};
+use storage::{FileId, NewMessage, SegmentNumber, StorageError};
 
 use crate::reader::Reader;
 use crate::snapshot::SavedQueue;
@@ -67,6 +68,58 @@ impl Fetched {
 
     fn segment_of(&self, span: Span) -> SegmentNumber {
         self.segments[self.spans.partition_point(|other| (other.queue, other.end) <= (span.queue, span.first))]
+    }
+}
+
+/// The live messages in `queues`, which are sorted by ID.
+#[must_use]
+pub fn live_messages(queues: &[SavedQueue]) -> Vec<Span> {
+    queues.iter().flat_map(live_spans).collect()
+}
+
+/// Reads the newest live message of each queue in a segment. `live` are the [`live_messages`] of `queues`.
+///
+/// A record contains its enqueue time. If another replica has the same record, both have applied the same log entry, and therefore
+/// the same earlier entries. Returns `None` if no sample can verify the segment.
+///
+/// # Errors
+/// The segment is temporarily unreadable.
+pub fn sample(
+    reader: &Reader,
+    segment: SegmentNumber,
+    queues: &[SavedQueue],
+    live: &[Span],
+) -> Result<Option<Vec<NewMessage>>, StorageError> {
+    let read = || -> Result<Option<Vec<NewMessage>>, StorageError> {
+        let mut sample = Vec::new();
+        for run in reader.segments().index(segment)?.runs {
+            let queue = QueueId(run.queue.0);
+            let spans = run.intervals.iter().map(|it| Span { queue, first: it.first, end: it.last + 1 });
+            // Compaction would mistake such a record for the message that later gets its sequence number.
+            if spans.clone().any(|span| is_after_snapshot(queues, span)) {
+                return Ok(None);
+            }
+            let Some(Span { end, .. }) = spans.rev().find_map(|span| span.within(live).last()) else { continue };
+            let (mut found, _) = reader.segments().read_range(segment, run.queue, end - 1..end)?;
+            let Some(storage::Message { queue, sequence, body, .. }) = found.pop() else { return Ok(None) };
+            // A slice would keep the whole read buffer in memory.
+            sample.push(NewMessage { queue, sequence, body: body.to_vec().into(), starts_run: false });
+        }
+        Ok(Some(sample))
+    };
+    match read() {
+        Err(StorageError::Gone { .. } | StorageError::Damaged(_) | StorageError::Unreadable(_)) => Ok(None),
+        sample => sample,
+    }
+}
+
+/// Whether entries after the snapshot can assign sequence numbers in `span`.
+fn is_after_snapshot(queues: &[SavedQueue], span: Span) -> bool {
+    let declaration = |id: QueueId| id.0 & ((1 << topology::RANGE_SHIFT) - 1);
+    match queues.binary_search_by_key(&span.queue, |saved| saved.id) {
+        Ok(at) => span.end > queues[at].next.0,
+        // IDs increase, apart from their flags. A newer queue therefore shows that this one was deleted.
+        Err(_) => queues.iter().rev().all(|saved| declaration(saved.id) <= declaration(span.queue)),
     }
 }
 
@@ -230,6 +283,15 @@ mod tests {
         assert_eq!(local.queue(QUEUE).unwrap().next_sequence(), Sequence(20));
         remove_obsolete(&[], &mut local);
         assert_eq!(live(&local), []);
+    }
+
+    #[test]
+    fn unassigned_sequence_numbers_and_newer_queues_are_after_a_snapshot() {
+        let (_, queues) = snapshot::decode(&snapshot::encode(&shard(9, 5, 0..12), 1)).unwrap();
+        assert!(!is_after_snapshot(&queues, span(0, 50)));
+        assert!(is_after_snapshot(&queues, span(0, 51)));
+        assert!(!is_after_snapshot(&queues, Span { queue: QueueId(4), ..span(0, 1) }));
+        assert!(is_after_snapshot(&queues, Span { queue: QueueId(6), ..span(0, 1) }));
     }
 
     #[test]

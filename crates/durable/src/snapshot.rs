@@ -55,7 +55,7 @@ const CRC_BYTES: usize = 4;
 pub struct SavedQueue {
     /// The queue's identity.
     pub id: QueueId,
-    next: Sequence,
+    pub(crate) next: Sequence,
     handed_out_up_to: Sequence,
     /// The chunks as the file has them, and its format. Decoded, they would take several times the memory of the queue.
     chunks: (Vec<u8>, u32),

@@ -75,7 +75,7 @@ pub async fn repair(
         }
         cluster.store_joined(&rejoin.snapshots()?)?;
         if !has_common_history {
-            // In another history, the same queue IDs and sequence numbers name other messages.
+            // The catch-up would delete the messages of another history, which can be their only copy.
             rejoin.quarantine_messages()?;
             let note =
                 "its segments and streams were quarantined, because the other nodes could not verify their history";

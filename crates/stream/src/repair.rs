@@ -114,6 +114,16 @@ pub enum Supply {
     Unavailable,
 }
 
+impl Supply {
+    /// Whether the first chunk has the offsets, the timestamp and the data checksum of `header`.
+    #[must_use]
+    pub fn starts_with(&self, header: &Header) -> bool {
+        let Self::Chunks { bytes, .. } = self else { return false };
+        let identity = |it: &Header| (it.first_offset, it.records, it.timestamp_ms, it.crc32);
+        Header::from_disk(bytes).is_some_and(|(first, _)| identity(&first) == identity(header))
+    }
+}
+
 /// The offset that follows the intact chunks at the start of `chunks`, if there are any.
 #[must_use]
 pub fn offset_after_chunks(mut chunks: &[u8]) -> Option<u64> {

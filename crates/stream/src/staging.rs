@@ -6,11 +6,13 @@
 //! has recorded a checkpoint ([`Streams::restore_with_staged`](crate::Streams::restore_with_staged)).
 
 use std::io::{self, IoSlice};
+use std::ops::ControlFlow;
 
+use crate::chunk::Header;
 use crate::files::Name;
 use crate::index::Place;
 use crate::repair::take_intact;
-use crate::segment::{FIRST_CHUNK, Segment};
+use crate::segment::{self, FIRST_CHUNK, Segment};
 use crate::stream::{Stream, Writer};
 use crate::tracking::State;
 
@@ -27,6 +29,31 @@ impl Stream {
     #[must_use]
     pub fn staged_end(&self) -> u64 {
         self.staged.lock().as_ref().map_or_else(|| self.view.lock().next_offset, |staged| staged.next_offset)
+    }
+
+    /// The header of the last staged chunk that starts before the offset `end`. Skips corrupt headers within a segment.
+    ///
+    /// # Errors
+    /// The segment is temporarily unreadable.
+    pub fn last_staged_chunk(&self, end: u64) -> io::Result<Option<Header>> {
+        let has_chunk = |it: &&Segment| it.first_offset() < end && it.bytes > FIRST_CHUNK;
+        let last = self.staged.lock().as_ref().and_then(|staged| staged.segments.iter().rfind(has_chunk).cloned());
+        let Some(last) = last else { return Ok(None) };
+        let file = match self.files.read_segment(&last) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            opened => opened?,
+        };
+        let is_before = |place: &Place| place.first_offset < end;
+        let (from, mut found) = (segment::look_from(&self.files, &last, is_before), None::<Header>);
+        segment::walk_past_corruption(&self.files, &last, &file, from, is_before, |_, header| {
+            if header.first_offset >= end {
+                return ControlFlow::Break(());
+            }
+            found = Some(*header);
+            ControlFlow::Continue(())
+        })?;
+        let first_staged = self.view.lock().next_offset;
+        Ok(found.filter(|header| header.first_offset >= first_staged))
     }
 
     /// Verifies and stages chunks in their on-disk form, up to the offset `end`. Stops at a chunk that is corrupt or does not

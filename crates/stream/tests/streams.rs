@@ -636,6 +636,21 @@ fn staging_resumes_at_its_checkpoint_after_a_power_failure_at_any_point() {
 }
 
 #[test]
+fn the_last_staged_chunk_matches_only_a_replica_with_the_same_history() {
+    let (source, target) = (filled(&open(&SimFs::new(1)), 30), filled(&open(&SimFs::new(2)), 10));
+    let other = open(&SimFs::new(3)).of(7);
+    (0..30).for_each(|chunk| append(&other, 3, 2000 + chunk));
+    stage_all(&source, &target);
+    assert_eq!(target.last_staged_chunk(30).expect("the disk works"), None);
+    for (end, first_offset) in [(31, 30), (60, 57), (1000, 87)] {
+        let last = target.last_staged_chunk(end).expect("the disk works").expect("the chunk is staged");
+        assert_eq!(last.first_offset, first_offset);
+        assert!(source.supply(first_offset).expect("the disk works").starts_with(&last));
+        assert!(!other.supply(first_offset).expect("the disk works").starts_with(&last));
+    }
+}
+
+#[test]
 fn staging_skips_what_retention_has_deleted_and_what_no_replica_can_supply() {
     let (source_fs, target_fs) = (SimFs::new(1), SimFs::new(2));
     let (source, target) = (filled(&open(&source_fs), 30), filled(&open(&target_fs), 2));

@@ -10,6 +10,8 @@ use warrenmq_tests::http::Http;
 use warrenmq_tests::methods::{ack, consume, publish, qos, queue_declare, table, text};
 use warrenmq_tests::{Node, Setup, Wire, With, eventually};
 
+use crate::one_history::copy;
+
 /// Compaction starts after a few megabytes, and messages are delivered from disk. Only the command scrubs.
 pub(crate) const CONFIG: &str = "message_log.file_size = 1MiB\nmessage_log.budget = 2MiB\nbody_budget.absolute = 0\nscrub.interval = 0\n\
     prometheus.tcp.ip = 127.0.0.1\nprometheus.tcp.port = 0\n";
@@ -112,6 +114,46 @@ fn a_returning_node_receives_only_what_it_missed() {
     cluster.kill(2);
     cluster.start_missing();
     assert_is_complete_source(&mut cluster, 2, 350);
+}
+
+#[test]
+fn a_catch_up_does_not_reuse_the_messages_from_before_a_restore() {
+    let mut cluster = Cluster::start_with(CONFIG);
+    declare(cluster.node(0));
+    cluster.is_whole();
+    let (dirs, copies) = (cluster.nodes().map(Node::data_dir), tempfile::tempdir().expect("a temporary directory"));
+    let (backup, old) = (|number: usize| copies.path().join(number.to_string()), copies.path().join("old"));
+    (0..3).for_each(|number| cluster.stop(number));
+    (0..3).for_each(|number| copy(&dirs[number], &backup(number)));
+    cluster.start_missing();
+    fill(cluster.node(0), 1000..1100);
+    cluster.is_whole();
+    await_compaction(cluster.node(2));
+    (0..3).for_each(|number| cluster.stop(number));
+    copy(&dirs[2], &old);
+    for (number, dir) in dirs.iter().enumerate() {
+        cluster.lose_disk(number);
+        copy(&backup(number), dir);
+    }
+    // Node c gets the files that an interrupted catch-up leaves. A snapshot begins with the stream positions, as a checkpoint does.
+    ["segments", "streams"].into_iter().for_each(|name| copy(&old.join(name), &dirs[2]));
+    for snapshot in files(&old, ".snapshot") {
+        let name = snapshot.file_name().expect("a file name").to_string_lossy().replace("replica", "incoming");
+        copy(&snapshot, &dirs[2].join(name).with_extension("streams"));
+    }
+    let old_segments = files(&dirs[2].join("segments"), ".segment");
+    assert!(!old_segments.is_empty());
+
+    cluster.begin_to_start(0);
+    cluster.start_one(1);
+    cluster.start_one(0);
+    fill(cluster.node(0), 0..150);
+    (0..2).for_each(|number| await_compaction(cluster.node(number)));
+    cluster.start_missing();
+    cluster.is_whole();
+    eventually("the old segments are deleted", || old_segments.iter().all(|file| !file.exists()));
+    cluster.kill(0);
+    NAMES.into_iter().for_each(|name| assert_has_all(cluster.node(2), name, 150));
 }
 
 #[test]

@@ -311,6 +311,12 @@ impl Peers {
         self.states.read().iter().filter(|peer| peer.is_up).map(|peer| peer.member).collect()
     }
 
+    /// The incarnation of a connected node. `None` before its first status message.
+    pub fn incarnation_of(&self, member: MemberId) -> Option<u64> {
+        let states = self.states.read();
+        states.iter().find(|it| it.member == member && it.is_up && it.incarnation != 0).map(|it| it.incarnation)
+    }
+
     /// The union of the connected nodes' resource alarms.
     pub fn alarms_of_others(&self) -> u8 {
         self.states.read().iter().filter(|peer| peer.is_up).fold(0, |all, peer| all | peer.alarms)

@@ -4,6 +4,9 @@
 //! refer to either until everything is durable and Raft has accepted the snapshot. A crash or a new leader therefore leaves
 //! the old state intact, and the next catch-up reuses what was stored. On a small disk, `space.rs` deletes obsolete
 //! data first.
+//!
+//! The Raft log does not cover the data of an earlier catch-up or of a repair at startup. After a restore of the other nodes, the same
+//! sequence numbers and offsets name other messages. A catch-up therefore verifies that data before it reuses or extends it.
 
 use std::io;
 use std::sync::{Arc, Weak};
@@ -14,7 +17,7 @@ use durable::catch_up::{self, Fetched};
 use durable::stored::Span;
 use durable::{Reader, follower_settings, snapshot};
 use queue::{QueueId, Shard};
-use storage::{NewMessage, StorageError};
+use storage::{NewMessage, SegmentNumber, StorageError};
 use stream::{State, Stream, Supply};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -61,6 +64,8 @@ pub(crate) struct CatchUp {
     space: DiskSpace,
     /// Closed when the replica no longer wants this snapshot.
     wanted: watch::Receiver<()>,
+    /// The incarnation of the leader when the stored data was verified. A restart of the leader can be a restore.
+    verified_incarnation: Option<u64>,
     /// Live messages of the manifest that need not be stored.
     absent: Vec<Span>,
     /// The fetched messages that the next checkpoint writes to a segment.
@@ -98,6 +103,7 @@ impl CatchUp {
             manifest,
             fetcher: Fetcher { context: Arc::clone(context), shard_id, index, preferred },
             wanted,
+            verified_incarnation: None,
             absent: Vec::new(),
             buffer: Vec::new(),
             buffered_bytes: 0,
@@ -149,8 +155,124 @@ impl CatchUp {
         self.wanted.has_changed().is_ok()
     }
 
+    /// Whether fetched data is wanted, and has the same history as the stored data.
+    fn may_store(&self) -> bool {
+        let incarnation = self.context.peers().incarnation_of(self.snapshot.maker);
+        self.is_wanted() && incarnation.is_some() && incarnation == self.verified_incarnation
+    }
+
+    /// Deletes the uncounted segments and the staged chunks that may belong to another history than the leader's.
+    async fn verify(&mut self) -> Result<(), StorageError> {
+        let Some(incarnation) = self.context.peers().incarnation_of(self.snapshot.maker) else {
+            return self.wait_for_source().await;
+        };
+        if self.verified_incarnation == Some(incarnation) {
+            return Ok(());
+        }
+        self.verified_incarnation = None;
+        self.absent.clear();
+        self.verify_segments().await?;
+        for (id, state) in &Arc::clone(&self.manifest).streams {
+            self.verify_stream(*id, state.next_offset).await?;
+        }
+        self.checkpoint().await?;
+        self.verified_incarnation = Some(incarnation);
+        Ok(())
+    }
+
+    async fn verify_segments(&mut self) -> Result<(), StorageError> {
+        let segments = self.reader.segments().uncounted(self.reader.group());
+        if segments.is_empty() {
+            return Ok(());
+        }
+        let manifest = Arc::clone(&self.manifest);
+        let live = Arc::new(blocking(move || catch_up::live_messages(&manifest.queues)).await);
+        let mut rejected = Vec::new();
+        for segment in segments {
+            if !self.is_wanted() {
+                return Ok(());
+            }
+            let (reader, manifest, live) = (self.reader.clone(), Arc::clone(&self.manifest), Arc::clone(&live));
+            match blocking(move || catch_up::sample(&reader, segment, &manifest.queues, &live)).await? {
+                Some(sample) => rejected.extend((!self.matches_replicas(&sample).await?).then_some(segment)),
+                None => rejected.push(segment),
+            }
+        }
+        while !rejected.is_empty() && self.is_wanted() {
+            let (follower, snapshot) = (self.follower.upgrade(), self.snapshot);
+            rejected = blocking(move || {
+                if let Some(follower) = follower {
+                    follower.between_turns(&mut |it, state| it.release_segments(snapshot, &mut rejected, state));
+                }
+                rejected
+            })
+            .await;
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        Ok(())
+    }
+
+    /// Whether the other replicas have these sorted messages. A message that is corrupt on them counts as equal, because this node
+    /// can have the only intact copy of its segment.
+    async fn matches_replicas(&mut self, own: &[NewMessage]) -> Result<bool, StorageError> {
+        let (context, mut spans) = (Arc::clone(&self.context), Remaining::new(Span::list(own.iter().map(Span::of))));
+        let is_own = |message: &NewMessage| {
+            own.binary_search_by_key(&Span::of(message), Span::of).is_ok_and(|at| own[at].body == message.body)
+        };
+        while !spans.is_empty() && self.is_wanted() {
+            let permit = context.integrity().catch_up_requests.acquire().await;
+            let Some(batch) = self.fetcher.messages(&mut spans, OwnCopy::Intact).await else {
+                drop(permit);
+                self.wait_for_source().await?;
+                continue;
+            };
+            let bytes: usize = batch.messages.iter().map(|message| message.body.len()).sum();
+            self.count(bytes as u64).await;
+            if !batch.absent.is_empty() || !batch.messages.iter().all(is_own) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Discards the staged chunks of a stream, unless the other replicas have the last one before `end`, or only corrupt copies of it.
+    async fn verify_stream(&mut self, id: QueueId, end: u64) -> Result<(), StorageError> {
+        let context = Arc::clone(&self.context);
+        let stream = context.store().streams().find(id.0);
+        let Some(stream) = stream.filter(|it| it.staged_end() > it.status().next_offset) else { return Ok(()) };
+        let own = Arc::clone(&stream);
+        let last = blocking(move || own.last_staged_chunk(end)).await;
+        let last = last.map_err(StorageError::io("read streams in", context.store().dir()))?;
+        while let Some(last) = last.filter(|_| self.is_wanted()) {
+            let permit = context.integrity().catch_up_requests.acquire().await;
+            let Some(supply) = self.fetcher.current_chunks(id, last.first_offset).await else {
+                drop(permit);
+                self.wait_for_source().await?;
+                continue;
+            };
+            if let Supply::Chunks { bytes, .. } = &supply {
+                self.count(bytes.len() as u64).await;
+            }
+            if supply.starts_with(&last) || matches!(supply, Supply::Corrupt(_)) {
+                return Ok(());
+            }
+            break;
+        }
+        if !self.is_wanted() {
+            return Ok(());
+        }
+        tracing::info!(shard = self.shard_id.0, stream = id.0, "catch-up cannot reuse stream chunks; deleting them");
+        // The stored checkpoint must not cover the unsynced chunks that replace them.
+        self.has_staged = true;
+        let discarded = blocking(move || stream.discard_staged()).await;
+        discarded.map_err(StorageError::io("write streams in", context.store().dir()))
+    }
+
     /// Compares the manifest with the local data, and fetches the difference. Returns `true` if there was none.
     async fn attempt(&mut self) -> Result<bool, StorageError> {
+        if !self.may_store() {
+            return self.verify().await.map(|()| false);
+        }
         let (context, shard_id, snapshot) = (Arc::clone(&self.context), self.shard_id, self.snapshot);
         let (manifest, reader) = (Arc::clone(&self.manifest), self.reader.clone());
         self.absent = Span::list(std::mem::take(&mut self.absent));
@@ -184,7 +306,7 @@ impl CatchUp {
 
     async fn fetch_messages(&mut self, mut spans: Remaining) -> Result<(), StorageError> {
         let context = Arc::clone(&self.context);
-        while !spans.is_empty() && self.is_wanted() {
+        while !spans.is_empty() && self.may_store() {
             if !self.space.make_room(self.buffered_bytes as u64).await {
                 continue;
             }
@@ -194,6 +316,9 @@ impl CatchUp {
                 self.wait_for_source().await?;
                 continue;
             };
+            if !self.may_store() {
+                break;
+            }
             let bytes: usize = batch.messages.iter().map(|message| message.body.len()).sum();
             self.buffered_bytes += bytes;
             self.buffer.extend(batch.messages);
@@ -207,7 +332,7 @@ impl CatchUp {
 
     async fn fetch_stream(&mut self, id: QueueId, end: u64) -> Result<(), StorageError> {
         let context = Arc::clone(&self.context);
-        while self.is_wanted() {
+        while self.may_store() {
             let offset = staged_end(&context, id);
             if offset >= end {
                 break;
@@ -221,7 +346,7 @@ impl CatchUp {
                 self.count(bytes.len() as u64).await;
             }
             drop(permit);
-            if !self.is_wanted() {
+            if !self.may_store() {
                 break;
             }
             let stream = context.store().streams().of(id.0);
@@ -337,6 +462,18 @@ fn store_checkpoint(context: &ShardContext, shard_id: ShardId, manifest: &Manife
 }
 
 impl Transfers {
+    /// Releases those of `segments` that are still uncounted, and clears the list. Does nothing during a compaction, because its output
+    /// is uncounted too.
+    fn release_segments(&self, snapshot: SnapshotId, segments: &mut Vec<SegmentNumber>, state: &ReplicaState) {
+        if !self.is_fetching(snapshot) || state.is_moving() {
+            return;
+        }
+        let uncounted = state.reader.segments().uncounted(state.reader.group());
+        segments.retain(|segment| uncounted.binary_search(segment).is_ok());
+        tracing::info!(shard = state.id.0, count = segments.len(), "catch-up cannot reuse segments; deleting them");
+        segments.drain(..).for_each(|segment| state.reader.segments().retain(segment, 0));
+    }
+
     /// Compares the manifest with the local data. If nothing is missing, stores the new state and hands the snapshot to Raft.
     fn next_step(
         &mut self,

@@ -152,7 +152,10 @@ impl Fetcher {
             asked.extend(unasked.is_empty().then_some(source));
             unresolved.extend(unasked.as_slice());
         }
-        if let Some(span) = unresolved.first() {
+        let mut expected = covered.clone();
+        if own_copy == OwnCopy::Intact {
+            expected = Span::subtract(&covered, &unresolved);
+        } else if let Some(span) = unresolved.first() {
             if own_copy == OwnCopy::MayBeIntact || !self.are_all_other_replicas(&asked) {
                 return None;
             }
@@ -165,7 +168,7 @@ impl Fetcher {
         }
         messages.sort_unstable_by_key(|message| (message.queue, message.sequence));
         spans.advance(&covered);
-        Some(Batch { absent: Span::subtract(&covered, &Span::list(messages.iter().map(Span::of))), messages })
+        Some(Batch { absent: Span::subtract(&expected, &Span::list(messages.iter().map(Span::of))), messages })
     }
 
     /// Fetches about 1 MiB of a stream. Returns `Corrupt` only if no replica has an intact copy, and `Unavailable` if the caller must
@@ -191,6 +194,21 @@ impl Fetcher {
             _ => Supply::Unavailable,
         }
     }
+
+    /// What the replicas that have applied [`Self::index`] store at an offset: chunks if any has them, or else the first response.
+    /// Returns `None` if the caller must try again later.
+    pub(crate) async fn current_chunks(&self, stream: QueueId, offset: u64) -> Option<Supply> {
+        let mut first = None;
+        for source in self.sources() {
+            let response = self.request(source, Wanted::Chunks { stream, offset }).await;
+            let Some(Response { is_current: true, data: Data::Chunks(supply) }) = response else { continue };
+            if matches!(supply, Supply::Chunks { .. }) {
+                return Some(supply);
+            }
+            first = first.or(Some(supply));
+        }
+        first
+    }
 }
 
 /// What a node has of the messages that it fetches.
@@ -200,6 +218,8 @@ pub(crate) enum OwnCopy {
     Absent,
     /// A read error hides them. It can be transient, so the messages are not lost even if no other replica has them.
     MayBeIntact,
+    /// It has them, and fetches them for a comparison. A batch omits those that are corrupt on the other replicas.
+    Intact,
 }
 
 /// A list of spans that is fetched from the front.
