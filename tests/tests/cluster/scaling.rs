@@ -586,7 +586,8 @@ fn a_standby_is_not_recovered_while_the_metadata_has_a_majority() {
     assert!(!succeeded && report.contains("recover_shard"), "{report}");
     let survivor = cluster.node(number_of(names(&placed[0]["voters"])[2]));
     eventually("the dry run names the standby", || {
-        survivor.ctl_fails(&["recover_shard", "0"]).1.contains("Standby f is down, and may have a newer replica")
+        let (_, report) = survivor.ctl_fails(&["recover_shard", "0"]);
+        report.contains("Standby f@") && report.contains("is down, and may have a newer replica")
     });
 }
 
