@@ -240,6 +240,29 @@ fn a_corrupt_log_is_repaired_at_startup_without_fetching_intact_data() {
 }
 
 #[test]
+fn a_repair_keeps_its_segments_after_an_election_and_a_compaction() {
+    let mut cluster = Cluster::start_with(&format!("{CONFIG}cluster.full_restart_timeout = 500\n"));
+    declare(cluster.node(0));
+    eventually("the node leads the queue", || {
+        cluster.node(2).ctl(&["transfer_leadership", "queue", "c"]).status.success()
+    });
+    fill(cluster.node(0), 0..100);
+    cluster.is_whole();
+    await_compaction(cluster.node(2));
+    let dir = cluster.node(2).data_dir();
+    cluster.kill(2);
+    flip(&newest_log_file(&dir), 20);
+    cluster.stop(1);
+    cluster.start_one(1);
+    fill(cluster.node(0), 100..200);
+    (0..2).for_each(|number| await_compaction(cluster.node(number)));
+    cluster.start_missing();
+    cluster.is_whole();
+    assert!(dir.join("quarantine-1/log").exists());
+    assert!(!dir.join("quarantine-1/segments").exists(), "{}", cluster.node(2).log());
+}
+
+#[test]
 fn a_truncated_or_missing_log_is_repaired_at_startup() {
     let mut cluster = compacted_cluster(100);
     restart_with_corruption(&mut cluster, |dir| {

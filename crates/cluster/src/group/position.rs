@@ -46,10 +46,13 @@ impl StoredEnd {
 impl Group {
     /// Whether this log certainly has the entry, and has committed it. Both logs are then identical up to that entry.
     ///
-    /// A later entry of the same term proves a compacted one, because a single leader has written both.
+    /// A later entry of the same term proves a compacted one, because a single leader has written both. That entry is the compaction
+    /// point, or the predecessor of a recorded term start. The start itself is no proof, because the record can omit terms.
     pub(crate) fn has_committed_entry(&self, Position { index, min_term, max_term }: Position) -> bool {
-        let term = self.raft.raft.raft_log.term(index.max(self.compacted()));
-        index <= self.committed() && min_term == max_term && term.is_ok_and(|term| term > 0 && term == min_term)
+        let is_in_log = self.raft.raft.raft_log.match_term(index.max(self.compacted()), min_term);
+        let is_recorded =
+            self.term_starts().iter().any(|start| index < start.index.0 && start.previous_term.0 == min_term);
+        index <= self.committed() && min_term == max_term && min_term > 0 && (is_in_log || is_recorded)
     }
 
     /// Whether this log can have the entry. A compacted entry is compared with the recorded term starts.

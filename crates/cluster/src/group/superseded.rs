@@ -25,6 +25,8 @@ pub struct TermStart {
     pub index: Index,
     /// Its term.
     pub term: Term,
+    /// The term of the entry before it; 0 if that is unknown.
+    pub previous_term: Term,
 }
 
 /// The entries from before a restart that a leader lacks.
@@ -154,7 +156,7 @@ impl Group {
                 let middle = before.midpoint(start);
                 *if term_at(middle) < term { &mut before } else { &mut start } = middle;
             }
-            starts.push(TermStart { index: Index(start), term: Term(term) });
+            starts.push(TermStart { index: Index(start), term: Term(term), previous_term: Term(term_at(before)) });
             end = before;
         }
         starts.into_iter().rev().for_each(|start| self.add_term_start(start));

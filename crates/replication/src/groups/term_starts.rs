@@ -1,6 +1,7 @@
 //! Stores where terms began while a member was absent, so that the member can compare its log even after a compaction.
 //!
 //! The snapshot `term-starts` has one record for each term: its group, its first index and its number (u64 each, little endian).
+//! It follows a record of the same form for the preceding entry, whose group has [`PREDECESSOR_FLAG`].
 
 use std::sync::Arc;
 
@@ -10,6 +11,8 @@ use runtime::background;
 use storage::{GroupId, Index, Snapshots, Term};
 
 const NAME: &str = "term-starts";
+/// Earlier releases ignore a record whose group does not fit in 32 bits.
+const PREDECESSOR_FLAG: u64 = 1 << u32::BITS;
 
 pub(super) struct StoredTermStarts {
     snapshots: Snapshots,
@@ -34,18 +37,15 @@ impl StoredTermStarts {
         let stored = self.snapshots.load(NAME);
         let stored = stored.inspect_err(|error| tracing::warn!(%error, "cannot read the record of earlier elections"));
         let contents = stored.ok().flatten().map(|stored| stored.contents.to_vec()).unwrap_or_default();
-        let numbers: Vec<u64> = contents.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect();
-        for &[group, index, term] in numbers.as_chunks().0 {
-            let Ok(group) = u32::try_from(group) else { continue };
-            node.add_term_start(GroupId(group), TermStart { index: Index(index), term: Term(term) });
+        for (group, start) in decode(&contents) {
+            node.add_term_start(group, start);
         }
         self.state.lock().contents = contents;
     }
 
     /// Stores the term starts in the background if they have changed.
     pub(super) fn store(self: &Arc<Self>, starts: &[(GroupId, TermStart)]) {
-        let numbers = starts.iter().flat_map(|(group, start)| [group.0.into(), start.index.0, start.term.0]);
-        let contents: Vec<u8> = numbers.flat_map(u64::to_le_bytes).collect();
+        let contents = encode(starts);
         let mut stored = self.state.lock();
         if stored.is_being_written || stored.contents == contents {
             return;
@@ -61,5 +61,40 @@ impl StoredTermStarts {
                 Err(error) => tracing::debug!(%error, "cannot store the record of elections; will retry"),
             }
         });
+    }
+}
+
+fn encode(starts: &[(GroupId, TermStart)]) -> Vec<u8> {
+    let numbers = starts.iter().flat_map(|(group, start)| {
+        let (group, index) = (u64::from(group.0), start.index.0);
+        [PREDECESSOR_FLAG | group, index.saturating_sub(1), start.previous_term.0, group, index, start.term.0]
+    });
+    numbers.flat_map(u64::to_le_bytes).collect()
+}
+
+fn decode(contents: &[u8]) -> Vec<(GroupId, TermStart)> {
+    let numbers: Vec<u64> = contents.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect();
+    let (mut starts, mut previous_term) = (Vec::new(), Term(0));
+    for &[group, index, term] in numbers.as_chunks().0 {
+        if let Ok(group) = u32::try_from(group) {
+            starts.push((GroupId(group), TermStart { index: Index(index), term: Term(term), previous_term }));
+        }
+        previous_term = Term(if group & PREDECESSOR_FLAG == 0 { 0 } else { term });
+    }
+    starts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_previous_term_is_stored_and_is_unknown_in_the_records_of_earlier_releases() {
+        let start = |index, term, previous| {
+            (GroupId(1), TermStart { index: Index(index), term: Term(term), previous_term: Term(previous) })
+        };
+        let mut contents = encode(&[start(10, 5, 3)]);
+        contents.extend([1, 20, 8].into_iter().flat_map(u64::to_le_bytes));
+        assert_eq!(decode(&contents), [start(10, 5, 3), start(20, 8, 0)]);
     }
 }
