@@ -1,7 +1,8 @@
 //! Gives a data directory a new node ID, so that a node that has lost Raft state can rejoin its cluster as a new member.
 //!
 //! The log, the snapshots and the identity move to `quarantine-N`. Segments and streams stay, because they hold only
-//! committed messages, and the catch-up reuses them. They move too without proof that they belong to the cluster's history.
+//! committed messages, and the catch-up reuses them. They move too without proof that they belong to the cluster's history,
+//! if the disk has room for a second copy.
 //!
 //! The new files are written to `rejoin.new`. Renaming that directory to `rejoin` is the commit point. Before it, the stored
 //! data is unchanged. After it, the next start completes the switch before it reads any other file.
@@ -207,23 +208,28 @@ impl PendingRepair {
         files.iter().filter(|name| !is_kept(name)).try_for_each(|name| remove_obsolete(&DiskFs, &log.join(name)))
     }
 
-    /// The size of the quarantined log, segments and streams. An unreadable directory counts as empty.
+    /// The size of the quarantine directory.
     #[must_use]
     pub fn quarantined_bytes(&self, dir: &Path) -> u64 {
-        let quarantine = quarantine_path(dir, self.quarantine);
-        let list = |name: &str| DiskFs.list(&quarantine.join(name)).unwrap_or_default();
-        MESSAGE_DIRECTORIES.into_iter().chain(["log"]).flat_map(list).map(|file| file.bytes).sum()
+        directory_bytes(&quarantine_path(dir, self.quarantine))
     }
+}
 
-    /// Deletes the quarantined segments and streams.
-    ///
-    /// # Errors
-    /// A file cannot be deleted.
-    pub fn delete_messages(&self, dir: &Path) -> io::Result<()> {
-        storage::check_data_dir(dir)?;
-        let quarantine = quarantine_path(dir, self.quarantine);
-        MESSAGE_DIRECTORIES.iter().try_for_each(|name| ignore_missing(fs::remove_dir_all(quarantine.join(name))))
-    }
+/// The size of the segments and streams of a data directory.
+#[must_use]
+pub fn message_bytes(dir: &Path) -> u64 {
+    MESSAGE_DIRECTORIES.iter().map(|name| file_bytes(&dir.join(name))).sum()
+}
+
+/// The size of a quarantine directory.
+fn directory_bytes(quarantine: &Path) -> u64 {
+    let raft_bytes: u64 = RAFT_DIRECTORIES.iter().map(|name| file_bytes(&quarantine.join(name))).sum();
+    file_bytes(quarantine) + raft_bytes + message_bytes(quarantine)
+}
+
+/// The size of the files in a directory, without its subdirectories. An unreadable directory counts as empty.
+fn file_bytes(dir: &Path) -> u64 {
+    DiskFs.list(dir).unwrap_or_default().iter().map(|file| file.bytes).sum()
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::{MemberId, StoredEnd};
-use durable::rejoin::{PendingRepair, Rejoin};
+use durable::rejoin::{PendingRepair, Rejoin, message_bytes};
 use replication::{DataLoss, LogEnds, QuorumCheck, QuorumError, StartError};
 use storage::fs::Lock;
 use storage::{DiskFs, FileSystem, GroupId, Identity, Index, Log, Snapshots, StorageError};
@@ -24,6 +24,8 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// The space that a new log needs, in files: the current one, the next one, room to compact one, and the reserve.
 const NEW_LOG_FILES: u64 = 4;
+/// The files that remain of a pruned log: the corrupt one and the newest one.
+const PRUNED_LOG_FILES: u64 = 2;
 
 /// Prepares the data directory for another start. Waits up to `timeout` for the other nodes, and blocks on the disk.
 /// Returns `false`, and changes nothing, if the node has no peers or its operator has chosen another remedy.
@@ -74,25 +76,26 @@ pub async fn repair(
             save_superseded_messages(dir, &log, &ends, cluster.superseded_groups())?;
         }
         cluster.store_joined(&rejoin.snapshots()?)?;
-        if !has_common_history {
-            // The catch-up would delete the messages of another history, which can be their only copy.
+        // The catch-up deletes the messages of another history, which can be their only copy.
+        if !has_common_history && has_room_for_second_copy(settings) {
             rejoin.quarantine_messages()?;
             let note =
                 "its segments and streams were quarantined, because the other nodes could not verify their history";
-            return rejoin.commit(file, format!("{detail}; {note}"));
+            return rejoin.commit(file, format!("{detail}; {note}")).map(|quarantine| (quarantine, false));
         }
         for shard in ShardId::all(settings.durable_shards) {
             shards::replica_snapshot::checkpoint_streams(&DiskFs, dir, &rejoin.staging_dir(), shard)?;
         }
-        rejoin.commit(file, detail)
+        rejoin.commit(file, detail).map(|quarantine| (quarantine, true))
     };
-    let quarantine = switch().map_err(StartError::from)?;
+    let (quarantine, reuses_messages) = switch().map_err(StartError::from)?;
     tracing::warn!(
         directory = %quarantine.display(),
-        reuses_messages = has_common_history,
+        has_common_history,
+        reuses_messages,
         "quarantined the write-ahead log and the snapshots; rejoining the cluster as a new member"
     );
-    if let Err(error) = make_room_for_catch_up(settings, !has_common_history && !cluster.has_restarted_peer()) {
+    if let Err(error) = make_room_for_catch_up(settings) {
         tracing::warn!(%error, "cannot free disk space for the catch-up; delete the quarantine directory if the disk fills up");
     }
     Ok(true)
@@ -139,18 +142,27 @@ fn save_superseded_messages(dir: &Path, log: &Log, ends: &LogEnds, groups: &[Gro
     Ok(())
 }
 
-/// Deletes quarantined files early if the disk cannot hold a second copy of them. The catch-up could otherwise never finish, and
-/// its disk alarm would block the publishers of all nodes. The caller has just verified that a majority has the data.
-///
-/// The log goes first. Segments and streams follow only with `may_delete_messages`, because a restored majority can lack their messages.
-fn make_room_for_catch_up(settings: &Settings, may_delete_messages: bool) -> std::io::Result<()> {
+/// Whether the disk can hold `bytes` and a new log without a disk alarm, which would block the publishers of all nodes.
+fn has_room(settings: &Settings, free_bytes: u64, bytes: u64) -> bool {
+    let needed = bytes + NEW_LOG_FILES * u64::from(settings.log_file_bytes);
+    free_bytes.saturating_sub(settings.disk_free_limit_bytes.bytes()) >= needed
+}
+
+/// Whether the catch-up can fetch all segments and streams again. The messages in the log take the space that its pruning frees.
+/// If the free space is unknown, the answer is the one that deletes no data.
+fn has_room_for_second_copy(settings: &Settings) -> bool {
+    let dir = &settings.data_dir;
+    let bytes = message_bytes(dir) + PRUNED_LOG_FILES * u64::from(settings.log_file_bytes);
+    DiskFs.free_bytes(dir).ok().is_none_or(|free_bytes| has_room(settings, free_bytes, bytes))
+}
+
+/// Prunes the quarantined log early if the disk cannot hold a second copy of the quarantined files. The catch-up could otherwise
+/// never finish. The caller has just verified that a majority has the data.
+fn make_room_for_catch_up(settings: &Settings) -> std::io::Result<()> {
     let dir = &settings.data_dir;
     let Some(pending) = PendingRepair::load(&DiskFs, dir) else { return Ok(()) };
-    let quarantined_bytes = pending.quarantined_bytes(dir);
-    let needed = quarantined_bytes + NEW_LOG_FILES * u64::from(settings.log_file_bytes);
-    let lacks_space = |free_bytes: u64| free_bytes.saturating_sub(settings.disk_free_limit_bytes.bytes()) < needed;
-    let free_bytes = DiskFs.free_bytes(dir)?;
-    if !lacks_space(free_bytes) {
+    let (free_bytes, quarantined_bytes) = (DiskFs.free_bytes(dir)?, pending.quarantined_bytes(dir));
+    if has_room(settings, free_bytes, quarantined_bytes) {
         return Ok(());
     }
     tracing::warn!(
@@ -158,13 +170,7 @@ fn make_room_for_catch_up(settings: &Settings, may_delete_messages: bool) -> std
         quarantined_bytes,
         "catch-up needs disk space; deleting quarantined write-ahead log files first"
     );
-    pending.prune_log(dir)?;
-    let free_bytes = DiskFs.free_bytes(dir)?;
-    if may_delete_messages && lacks_space(free_bytes) {
-        tracing::warn!(free_bytes, "catch-up needs disk space; deleting quarantined segments and streams first");
-        pending.delete_messages(dir)?;
-    }
-    Ok(())
+    pending.prune_log(dir)
 }
 
 /// Whether other nodes may rely on entries that this node has acknowledged. The caller reports an unusable directory.

@@ -273,7 +273,8 @@ fn a_repair_without_a_log_needs_no_room_for_two_copies_of_the_segments() {
     const COUNT: usize = 48;
     const BATCH: usize = 8;
     let Some(disk) = SmallDisk::mount(46) else { return };
-    let mut cluster = Cluster::start_as(&format!("{CONFIG}disk_free_limit.absolute = 3MB\n"), |number, setup| {
+    let config = format!("{CONFIG}disk_free_limit.absolute = 3MB\ncluster.full_restart_timeout = 500\n");
+    let mut cluster = Cluster::start_as(&config, |number, setup| {
         if number == 2 {
             setup.data_dir = Some(disk.data_dir());
         }
@@ -286,9 +287,16 @@ fn a_repair_without_a_log_needs_no_room_for_two_copies_of_the_segments() {
     cluster.is_whole();
     cluster.stop(2);
     std::fs::remove_dir_all(disk.data_dir().join("log")).expect("the log exists");
+    // The repair cannot distinguish this restart from a restore.
+    cluster.stop(1);
+    cluster.start_one(1);
     cluster.start_missing();
-    cluster.is_whole();
     assert!(!disk.data_dir().join("quarantine-1/segments").exists());
+    cluster.is_whole();
+    cluster.kill(0);
+    fill_one(cluster.node(2), "queue", COUNT..COUNT + 1, large_body);
+    let mut c = Wire::open(cluster.node(2));
+    assert!(std::iter::from_fn(|| c.take_text("queue")).eq((0..=COUNT).map(large_body)));
 }
 
 #[test]

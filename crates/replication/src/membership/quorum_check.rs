@@ -91,16 +91,9 @@ pub struct HealthyCluster {
     contacts: Contacts,
     superseded: Vec<GroupId>,
     verified: Vec<GroupId>,
-    has_restarted_peer: bool,
 }
 
 impl HealthyCluster {
-    /// Whether a peer has restarted since the member last heard of it. `false` does not prove a common history.
-    #[must_use]
-    pub fn has_restarted_peer(&self) -> bool {
-        self.has_restarted_peer
-    }
-
     /// The groups in which the member's last entries may have been committed, although the leader lacks them.
     #[must_use]
     pub fn superseded_groups(&self) -> &[GroupId] {
@@ -267,13 +260,7 @@ impl QuorumCheck {
         let superseded = superseded.map(|group| GroupId(group - SUPERSEDED_FLAG)).collect();
         let verified =
             groups.range(VERIFIED_FLAG..CONNECTED_MARK).map(|group| GroupId(group - VERIFIED_FLAG)).collect();
-        Ok(HealthyCluster {
-            id,
-            contacts: self.addresses.clone().into_iter().collect(),
-            superseded,
-            verified,
-            has_restarted_peer,
-        })
+        Ok(HealthyCluster { id, contacts: self.addresses.clone().into_iter().collect(), superseded, verified })
     }
 }
 
