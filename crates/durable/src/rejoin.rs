@@ -221,6 +221,15 @@ pub fn message_bytes(dir: &Path) -> u64 {
     MESSAGE_DIRECTORIES.iter().map(|name| file_bytes(&dir.join(name))).sum()
 }
 
+/// The name and size of each quarantine directory in a data directory, sorted by name.
+#[must_use]
+pub fn quarantines(dir: &Path) -> Vec<(String, u64)> {
+    let mut found = names(dir).unwrap_or_default();
+    found.retain(|name| name.starts_with(QUARANTINE_PREFIX));
+    found.sort_unstable();
+    found.iter().map(|name| (name.clone(), directory_bytes(&dir.join(name)))).collect()
+}
+
 /// The size of a quarantine directory.
 fn directory_bytes(quarantine: &Path) -> u64 {
     let raft_bytes: u64 = RAFT_DIRECTORIES.iter().map(|name| file_bytes(&quarantine.join(name))).sum();

@@ -300,6 +300,19 @@ fn a_repair_without_a_log_needs_no_room_for_two_copies_of_the_segments() {
 }
 
 #[test]
+fn a_disk_alarm_names_the_quarantine_directories() {
+    let node = Node::start_with(TINY_LOG);
+    let segments = node.data_dir().join("quarantine-2/segments");
+    std::fs::create_dir_all(&segments).expect("the data directory is writable");
+    std::fs::write(segments.join("1.segment"), [0; 2048]).expect("the directory is writable");
+    node.ctl_ok(&["set_disk_free_limit", "1000000GB"]);
+    eventually("the problem names the directory", || {
+        let output = String::from_utf8_lossy(&node.ctl(&["problems"]).stdout).into_owned();
+        output.contains("quarantine-2") && output.contains("(2.0")
+    });
+}
+
+#[test]
 fn a_message_for_which_the_followers_have_no_room_does_not_block_its_shard() {
     let (Some(first), Some(second)) = (SmallDisk::mount(24), SmallDisk::mount(24)) else { return };
     let cluster = Cluster::start_as(TINY_LOG, |number, setup| {

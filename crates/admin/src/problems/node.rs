@@ -1,5 +1,7 @@
 //! Problems of a node: maintenance mode, alarms, file descriptors and certificates.
 
+use std::path::Path;
+
 use queue::{Figures, QueueId};
 
 use super::{Problem, Severity, size};
@@ -98,6 +100,7 @@ impl Admin {
                 )
             };
             let title = format!("{alarm_effect}: disk alarm on node {node}");
+            let next_step = format!("{next_step}{}", quarantine_advice(store.dir()));
             problems.push(problem("disk_alarm", alarm_severity, title, cause, next_step));
         } else if self.node.store().log().awaits_space() {
             problems.push(problem(
@@ -177,4 +180,18 @@ impl Admin {
         });
         found.unwrap_or_default()
     }
+}
+
+/// Sentences that name the quarantine directories of a data directory, or an empty string.
+fn quarantine_advice(dir: &Path) -> String {
+    let quarantines = durable::rejoin::quarantines(dir);
+    let listed: Vec<String> = quarantines.iter().map(|(name, bytes)| format!("{name} ({})", size(*bytes))).collect();
+    if listed.is_empty() {
+        return String::new();
+    }
+    format!(
+        ". The data directory has files from before a repair: {}. Delete them if the other nodes are healthy and were not restored \
+         from older copies. Otherwise move them to another file system",
+        listed.join(", ")
+    )
 }
