@@ -37,8 +37,8 @@ pub(crate) static PAGES: Semaphore = Semaphore::const_new(4);
 
 /// How long a shard may take for a step. Under load it comes behind what clients have sent.
 const STEP_PATIENCE: Duration = Duration::from_secs(5);
-/// How long another node may take for a page.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(10);
+/// How long another node may send no part of a page.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// While nobody leads the queue it is asked again, so often and with such a pause.
 const TRIES: u32 = 15;
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -251,8 +251,7 @@ impl Admin {
     }
 
     async fn browse_there(&self, host: MemberId, question: Bytes) -> Option<Page> {
-        let answer =
-            timeout(ANSWER_PATIENCE, self.node.peers().request(host, PeerRequest::Admin(question))).await.ok()??;
+        let answer = self.node.peers().request_data(host, PeerRequest::Admin(question), RESPONSE_TIMEOUT).await?;
         page_from_json(&serde_json::from_slice(&answer).ok()?)
     }
 

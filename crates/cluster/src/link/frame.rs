@@ -52,6 +52,8 @@ pub struct Outbox {
 struct Lane {
     messages: VecDeque<VecDeque<Bytes>>,
     bytes: usize,
+    /// The total bytes that have left the lane.
+    dequeued_bytes: u64,
     sent: u32,
 }
 
@@ -81,6 +83,11 @@ impl Outbox {
     /// The bytes of one class that wait.
     pub fn waiting_in(&self, class: Class) -> usize {
         self.lanes[class as usize].bytes
+    }
+
+    /// The total bytes of one class that have left the outbox.
+    pub fn dequeued_in(&self, class: Class) -> u64 {
+        self.lanes[class as usize].dequeued_bytes
     }
 
     /// The next fragment, as parts to be written one after the other; empty if nothing waits.
@@ -113,6 +120,7 @@ impl Outbox {
         }
         let length = limit - room;
         lane.bytes -= length;
+        lane.dequeued_bytes += length as u64;
         let mut header = [0; HEADER_BYTES];
         header[..4].copy_from_slice(&(length as u32).to_le_bytes());
         header[4..8].copy_from_slice(&(rest as u32).to_le_bytes());

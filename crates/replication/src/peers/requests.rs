@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cluster::MemberId;
+use cluster::wire::{Class, encode_user};
+use inboxes::FeatureLevel;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use tokio::sync::{mpsc, oneshot};
@@ -16,7 +18,7 @@ use crate::wire::{NodeMessage, PeerRequest};
 /// The largest response that is accepted: a message of the maximum size, and the messages before it in the same response.
 const MAX_RESPONSE_BYTES: usize = cluster::wire::MAX_MESSAGE_BYTES;
 const PIECE_BYTES: usize = 128 << 10;
-/// A response pauses while the link's outbox is larger, so that deliveries do not queue behind it.
+/// While the link's outbox is larger, a response has only one piece in it, so that deliveries do not queue behind the response.
 const MAX_WAITING_BYTES: usize = 1 << 20;
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The capacity of each queue of incoming requests. Further requests are dropped.
@@ -68,6 +70,7 @@ impl Peers {
     }
 
     /// Like [`Self::request`], for a response that can be large. Fails when the node disconnects or sends nothing for `idle_timeout`.
+    /// The time that the request or a piece waits behind other messages on the link does not count.
     pub async fn request_data(
         &self,
         member: MemberId,
@@ -75,16 +78,29 @@ impl Peers {
         idle_timeout: Duration,
     ) -> Option<Vec<u8>> {
         let (number, mut response) = self.send_request(member, request);
-        let (mut received, mut idle) = (0, Duration::ZERO);
-        while idle < idle_timeout && self.connected().contains(&member) {
+        let (mut received, mut progress_at) = (0, self.now());
+        while self.connected().contains(&member) {
+            // Read before the wait, so that the check below sees every piece that has preceded the clock report.
+            let is_overdue = self.delivered_until(member) >= progress_at + idle_timeout;
             if let Ok(response) = tokio::time::timeout(PROGRESS_INTERVAL, &mut response).await {
                 return response.ok();
             }
             let bytes = self.requests.pending.lock().get(&number).map_or(0, |entry| entry.bytes.len());
-            let has_grown = std::mem::replace(&mut received, bytes) != bytes;
-            idle = if has_grown { Duration::ZERO } else { idle + PROGRESS_INTERVAL };
+            if std::mem::replace(&mut received, bytes) != bytes {
+                progress_at = self.now();
+            } else if is_overdue {
+                break;
+            }
         }
-        None
+        // The last piece and its removal from `pending` can coincide with the check.
+        response.try_recv().ok()
+    }
+
+    /// The time until which the user messages of both directions have been delivered. Clock requests and their reports stay in order
+    /// with those messages. A release without clock reports is assumed to have no backlog.
+    fn delivered_until(&self, member: MemberId) -> Duration {
+        let responsive_at = self.states.read().iter().find(|peer| peer.member == member).map(|peer| peer.responsive_at);
+        responsive_at.filter(|_| self.peer_supports(member, FeatureLevel::CLOCKS)).unwrap_or_else(|| self.now())
     }
 
     fn send_request(&self, member: MemberId, request: PeerRequest) -> (u64, oneshot::Receiver<Vec<u8>>) {
@@ -139,20 +155,89 @@ impl Peers {
         self.requests.data_receiver.lock().await.recv().await
     }
 
-    /// Sends the response to a request.
+    /// Sends the response to a request. It stops when the link ends, because the queued pieces are then lost.
     pub async fn respond(&self, request: &IncomingRequest, response: Bytes) {
         let (to, number) = (request.from, request.number);
+        let Some(link) = self.link(to) else { return };
+        let is_current = || self.link(to).is_some_and(|current| Arc::ptr_eq(&current, &link));
         let mut rest = response;
-        loop {
+        while is_current() {
             let piece = rest.split_to(rest.len().min(PIECE_BYTES));
             let is_last = rest.is_empty();
-            self.send(to, &NodeMessage::Response { number, is_last, piece });
+            link.send(encode_user(NodeMessage::Response { number, is_last, piece }.encode(), Class::User));
             if is_last {
                 return;
             }
-            while self.link(to).map_or(0, |link| link.waiting_user_bytes()) > MAX_WAITING_BYTES {
+            // Other traffic can keep the outbox above the limit indefinitely, so the wait also ends when this piece has left.
+            let piece_end = link.waiting_user_range().end;
+            while is_current()
+                && link.waiting_user_bytes() > MAX_WAITING_BYTES
+                && link.waiting_user_range().start < piece_end
+            {
                 tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+    use std::pin::pin;
+
+    use storage::{SimFs, Snapshots};
+    use tokio::io::{AsyncReadExt, DuplexStream};
+    use tokio::time::timeout;
+
+    use super::*;
+    use crate::settings::ClusterSettings;
+    use crate::transport::Link;
+
+    const PEER: [u8; 16] = [2; 16];
+    const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+
+    /// A node with a link to [`PEER`], and the other end of that link.
+    fn connected_node() -> (Peers, DuplexStream) {
+        let snapshots = Snapshots::open(Arc::new(SimFs::new(1)), Path::new("snapshots"), [1; 16]).unwrap();
+        let peers = Peers::new(ClusterSettings::alone("a"), [1; 16], 1, snapshots, mpsc::channel(1).0);
+        let (writer, reader) = tokio::io::duplex(PIECE_BYTES);
+        let link = Link::new(PEER, Box::new(writer));
+        tokio::spawn(Arc::clone(&link).write());
+        assert!(peers.add_link(PEER, "b", &link));
+        peers.levels.known.write().update(MemberId::of(PEER).raw(), FeatureLevel::CURRENT, &[], |_| true);
+        (peers, reader)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_times_out_only_after_the_backlog_of_its_link_has_arrived() {
+        let ((peers, _reader), member) = (connected_node(), MemberId::of(PEER));
+        let request = || peers.request_data(member, PeerRequest::Fetch(Bytes::new()), IDLE_TIMEOUT);
+        let mut delayed = pin!(request());
+        assert!(timeout(IDLE_TIMEOUT * 3, &mut delayed).await.is_err(), "no clock report has arrived");
+        peers.response_received(member, 0, true, b"data");
+        assert_eq!(delayed.await.unwrap(), b"data");
+
+        let mut unanswered = pin!(request());
+        assert!(timeout(IDLE_TIMEOUT * 2, &mut unanswered).await.is_err());
+        peers.update(member, |peer| peer.responsive_at = peers.now());
+        assert_eq!(timeout(IDLE_TIMEOUT, unanswered).await, Ok(None));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_response_progresses_while_other_messages_keep_the_outbox_full() {
+        let ((peers, mut reader), from) = (connected_node(), MemberId::of(PEER));
+        let deliver = |bytes| peers.send_encoded(from, vec![Bytes::from(vec![0; bytes])]);
+        deliver(3 * MAX_WAITING_BYTES);
+        let request = IncomingRequest { from, number: 0, request: PeerRequest::Fetch(Bytes::new()) };
+        let mut responding = pin!(peers.respond(&request, vec![0; 2 * PIECE_BYTES].into()));
+        let mut chunk = vec![0; PIECE_BYTES];
+        for _ in 0..100 {
+            if timeout(DRAIN_POLL_INTERVAL * 2, &mut responding).await.is_ok() {
+                return;
+            }
+            deliver(PIECE_BYTES);
+            reader.read_exact(&mut chunk).await.unwrap();
+        }
+        panic!("the last piece is never sent");
     }
 }

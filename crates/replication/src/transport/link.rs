@@ -8,6 +8,7 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io::IoSlice;
+use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -184,6 +185,13 @@ impl Link {
     /// The bytes of user messages in the outbox.
     pub(crate) fn waiting_user_bytes(&self) -> usize {
         self.outbox.lock().waiting_in(Class::User)
+    }
+
+    /// The positions of those bytes among all user bytes of this link.
+    pub(crate) fn waiting_user_range(&self) -> Range<u64> {
+        let outbox = self.outbox.lock();
+        let start = outbox.dequeued_in(Class::User);
+        start..start + outbox.waiting_in(Class::User) as u64
     }
 
     /// Whether entries fill half of their share of the outbox.

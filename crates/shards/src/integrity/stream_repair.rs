@@ -19,7 +19,7 @@ use crate::context::integrity_state::Subject;
 use crate::fetch::{Fetcher, possible_replicas, replica_epoch};
 use crate::shards::Shards;
 
-/// How long a node may take to send chunks before the next node is asked. Readers wait meanwhile.
+/// How long a node may send no part of its response before the next node is asked. Readers wait meanwhile.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a starting node checks whether it has reached its cluster.
 const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -190,8 +190,7 @@ async fn patch_from_any_node(
 
 async fn request_chunks(shards: &Shards, member: MemberId, id: u64, offset: u64) -> Option<Vec<u8>> {
     let request = [id, offset, epoch_of_stream(shards, id)].map(u64::to_le_bytes).concat();
-    let response = shards.peers().request(member, PeerRequest::StreamChunks(request.into()));
-    tokio::time::timeout(FETCH_TIMEOUT, response).await.ok()?
+    shards.peers().request_data(member, PeerRequest::StreamChunks(request.into()), FETCH_TIMEOUT).await
 }
 
 /// Writes fetched chunks. A segment with bad blocks is replaced for that, so `sources` must have all its unreadable chunks. A read
