@@ -1,6 +1,6 @@
 //! Messages of several classes over one stream. A message is cut into fragments of at most 256 KiB, and before each fragment it
 //! is decided again which class sends. A heartbeat therefore waits for one fragment at most, however much of other things is to be
-//! sent. Messages of one class stay in order.
+//! sent. Messages of one class stay in order, except that one with priority overtakes those that have not started.
 //!
 //! | bytes | field of a fragment |
 //! |---|---|
@@ -51,6 +51,13 @@ pub struct Outbox {
 #[derive(Debug, Default)]
 struct Lane {
     messages: VecDeque<VecDeque<Bytes>>,
+    /// The first of `messages` is partly sent. The receiver assembles one message per class, so no other can overtake it.
+    is_mid_message: bool,
+    /// The messages with priority. Each moves to the front of `messages` when it starts.
+    priority_messages: VecDeque<VecDeque<Bytes>>,
+    /// The bytes in `priority_messages`. The limit of the class applies to them separately.
+    priority_bytes: usize,
+    /// The bytes in both queues.
     bytes: usize,
     /// The total bytes that have left the lane.
     dequeued_bytes: u64,
@@ -67,11 +74,18 @@ impl Outbox {
     pub fn push(&mut self, message: Outgoing) -> bool {
         let length = message.len();
         let lane = &mut self.lanes[message.class as usize];
-        if lane.bytes >= self.limits.0[message.class as usize] || length == 0 || length > MAX_MESSAGE_BYTES {
+        let waiting = if message.has_priority { lane.priority_bytes } else { lane.bytes - lane.priority_bytes };
+        if waiting >= self.limits.0[message.class as usize] || length == 0 || length > MAX_MESSAGE_BYTES {
             return false;
         }
         lane.bytes += length;
-        lane.messages.push_back(message.parts.into_iter().filter(|part| !part.is_empty()).collect());
+        let parts = message.parts.into_iter().filter(|part| !part.is_empty()).collect();
+        if message.has_priority {
+            lane.priority_bytes += length;
+            lane.priority_messages.push_back(parts);
+        } else {
+            lane.messages.push_back(parts);
+        }
         true
     }
 
@@ -101,6 +115,12 @@ impl Outbox {
         let Some(class) = self.choose() else { return Vec::new() };
         let lane = &mut self.lanes[class];
         lane.sent = lane.sent.saturating_add(1);
+        if !lane.is_mid_message
+            && let Some(message) = lane.priority_messages.pop_front()
+        {
+            lane.priority_bytes -= message.iter().map(Bytes::len).sum::<usize>();
+            lane.messages.push_front(message);
+        }
         let message = lane.messages.front_mut().expect("the selected class has a pending message");
         let mut parts = vec![Bytes::new()];
         let mut room = limit;
@@ -115,6 +135,7 @@ impl Outbox {
             }
         }
         let rest: usize = message.iter().map(Bytes::len).sum();
+        lane.is_mid_message = rest > 0;
         if rest == 0 {
             lane.messages.pop_front();
         }
@@ -130,7 +151,7 @@ impl Outbox {
     }
 
     fn choose(&mut self) -> Option<usize> {
-        let waits = |lane: &Lane| !lane.messages.is_empty();
+        let waits = |lane: &Lane| lane.bytes > 0;
         if waits(&self.lanes[0]) {
             return Some(0);
         }
@@ -233,7 +254,11 @@ mod tests {
 
     fn message(class: Class, length: usize, fill: u8) -> Outgoing {
         let half = length / 2;
-        Outgoing { class, parts: vec![vec![fill; half].into(), Bytes::new(), vec![fill; length - half].into()] }
+        Outgoing {
+            class,
+            has_priority: false,
+            parts: vec![vec![fill; half].into(), Bytes::new(), vec![fill; length - half].into()],
+        }
     }
 
     #[test]

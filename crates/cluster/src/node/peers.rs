@@ -8,7 +8,7 @@ use storage::GroupId;
 
 use crate::{
     member::MemberId,
-    wire::{Class, NodeStatus, Outgoing, RaftBatch, encode_status},
+    wire::{Class, NodeStatus, Outgoing, PRIORITY_GROUP, RaftBatch, encode_status},
 };
 
 #[derive(Debug, Default)]
@@ -31,6 +31,8 @@ struct Peer {
 #[derive(Debug, Default)]
 struct Batches {
     control: Option<RaftBatch>,
+    /// The appends of [`PRIORITY_GROUP`].
+    priority_append: Option<RaftBatch>,
     append: Option<RaftBatch>,
 }
 
@@ -140,7 +142,7 @@ impl Peers {
         peer.batches.add(to, group, message, sends);
     }
 
-    /// Ends the turn, and emits one message per peer and traffic class.
+    /// Ends the turn, and emits the batches of each peer.
     pub(super) fn flush(&mut self, sends: &mut Vec<(MemberId, Outgoing)>) {
         self.0.iter_mut().for_each(|(member, peer)| peer.batches.flush(*member, sends));
     }
@@ -162,7 +164,11 @@ impl Peers {
 impl Batches {
     fn add(&mut self, to: MemberId, group: GroupId, message: &Message, sends: &mut Vec<(MemberId, Outgoing)>) {
         let class = RaftBatch::class_of(message);
-        let batch = if class == Class::Control { &mut self.control } else { &mut self.append };
+        let batch = match class {
+            Class::Control => &mut self.control,
+            _ if group == PRIORITY_GROUP => &mut self.priority_append,
+            _ => &mut self.append,
+        };
         let bytes: usize = message.get_entries().iter().map(|entry| entry.data.len() + entry.context.len()).sum();
         if batch.as_ref().is_some_and(|batch| batch.is_full(bytes)) {
             sends.extend(batch.take().and_then(RaftBatch::finish).map(|outgoing| (to, outgoing)));
@@ -171,7 +177,53 @@ impl Batches {
     }
 
     fn flush(&mut self, to: MemberId, sends: &mut Vec<(MemberId, Outgoing)>) {
-        let batches = [self.control.take(), self.append.take()].into_iter().flatten();
+        let batches = [self.control.take(), self.priority_append.take(), self.append.take()].into_iter().flatten();
         sends.extend(batches.filter_map(RaftBatch::finish).map(|outgoing| (to, outgoing)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft::eraftpb::{EntryType, MessageType};
+
+    use super::*;
+    use crate::{
+        group::raft_entry,
+        link::{Inbox, Outbox, OutboxLimits},
+        wire::{PeerMessage, decode},
+    };
+
+    #[test]
+    fn metadata_appends_overtake_a_full_queue_of_shard_appends_and_keep_their_order() {
+        let (me, peer, shard) = (MemberId::of([1; 16]), MemberId::of([2; 16]), GroupId(1));
+        let (mut outbox, mut inbox) = (Outbox::new(OutboxLimits([2500; 4])), Inbox::default());
+        let mut send = |appends: &[(GroupId, u64)]| {
+            let (mut batches, mut sends) = (Batches::default(), Vec::new());
+            for &(group, index) in appends {
+                let mut append = Message::default();
+                append.set_msg_type(MessageType::MsgAppend);
+                (append.term, append.log_term, append.index) = (1, 1, index);
+                append.entries.push(raft_entry(index + 1, 1, EntryType::EntryNormal, vec![0; 1000].into()));
+                batches.add(peer, group, &append, &mut sends);
+            }
+            batches.flush(peer, &mut sends);
+            sends.into_iter().for_each(|(_, message)| assert!(outbox.push(message)));
+            // The first message is still in transit after all calls.
+            outbox.next_fragment_up_to(10).iter().for_each(|part| inbox.input(part));
+        };
+        send(&[(shard, 1)]);
+        send(&[(shard, 2)]);
+        send(&[(shard, 3), (PRIORITY_GROUP, 1)]);
+        send(&[(PRIORITY_GROUP, 2)]);
+        while outbox.waiting() > 0 {
+            outbox.next_fragment().iter().for_each(|part| inbox.input(part));
+        }
+        let mut arrived = Vec::new();
+        while let Some((class, bytes)) = inbox.next_message().unwrap() {
+            assert_eq!(class, Class::Append);
+            let Ok(PeerMessage::Raft(appends)) = decode(&bytes, me, peer) else { panic!("not a Raft message") };
+            arrived.extend(appends.iter().map(|(group, append)| (*group, append.index)));
+        }
+        assert_eq!(arrived, [(shard, 1), (PRIORITY_GROUP, 1), (PRIORITY_GROUP, 2), (shard, 2), (shard, 3)]);
     }
 }

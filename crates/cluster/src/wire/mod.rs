@@ -30,8 +30,11 @@ pub const MAX_MESSAGE_BYTES: usize = 544 << 20;
 /// The maximum number of Raft messages in one frame. It allows several messages for each group of a node.
 pub const MAX_BATCH: usize = 4096;
 
+/// The group whose appends overtake those of other groups on a connection. It holds the metadata, without which a node serves no clients.
+pub const PRIORITY_GROUP: GroupId = GroupId(0);
+
 /// The traffic class of a message. A connection sends `Control` first, and divides the remaining bandwidth among the other classes.
-/// Frames of one class keep their order.
+/// Frames of one class keep their order, except for [`Outgoing::has_priority`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Class {
@@ -60,6 +63,8 @@ impl Class {
 pub struct Outgoing {
     /// The traffic class, which determines the send priority.
     pub class: Class,
+    /// The message overtakes the queued messages of its class that have no priority. This flag is not transmitted.
+    pub has_priority: bool,
     /// The buffers whose concatenation is the message. They are separate so that payloads are not copied.
     pub parts: Vec<Bytes>,
 }
@@ -183,13 +188,13 @@ pub fn encode_status(status: NodeStatus) -> Outgoing {
     let flags = (u8::from(status.draining) * STATUS_DRAINING)
         | (u8::from(status.stalled) * STATUS_STALLED)
         | status.reach << REACH_SHIFT;
-    Outgoing { class: Class::Control, parts: vec![Bytes::from(vec![KIND_STATUS, flags])] }
+    Outgoing { class: Class::Control, has_priority: false, parts: vec![Bytes::from(vec![KIND_STATUS, flags])] }
 }
 
 /// Encodes a [`PeerMessage::User`] whose payload is the concatenation of `parts`.
 pub fn encode_user(parts: impl IntoIterator<Item = Bytes>, class: Class) -> Outgoing {
     let head = Bytes::from_static(&[KIND_USER]);
-    Outgoing { class, parts: std::iter::once(head).chain(parts).collect() }
+    Outgoing { class, has_priority: false, parts: std::iter::once(head).chain(parts).collect() }
 }
 
 /// Encodes a [`PeerMessage::Snapshot`].
@@ -199,7 +204,7 @@ pub fn encode_snapshot(group: GroupId, message: &SnapshotMessage) -> Outgoing {
     head.put_u32_le(group.0);
     let tail = message.encode(&mut head);
     let parts = std::iter::once(head.freeze()).chain(tail.filter(|tail| !tail.is_empty())).collect();
-    Outgoing { class: Class::Bulk, parts }
+    Outgoing { class: Class::Bulk, has_priority: false, parts }
 }
 
 /// Builds one [`PeerMessage::Raft`] from the Raft messages for one peer and one traffic class.
@@ -207,6 +212,8 @@ pub fn encode_snapshot(group: GroupId, message: &SnapshotMessage) -> Outgoing {
 pub(crate) struct RaftBatch {
     /// The traffic class of all messages in the batch.
     class: Class,
+    /// The batch has only appends of [`PRIORITY_GROUP`].
+    has_priority: bool,
     /// The encoded bytes that follow `parts`. They move to `parts` when a message adds entry payloads.
     head: BytesMut,
     /// The completed buffers, in wire order: encoded headers, and the entry payloads that they describe.
@@ -222,7 +229,7 @@ impl RaftBatch {
         let mut head = BytesMut::with_capacity(256);
         head.put_u8(KIND_RAFT);
         head.put_u16_le(0);
-        RaftBatch { class, head, parts: Vec::new(), count: 0, bytes: 0 }
+        RaftBatch { class, has_priority: class == Class::Append, head, parts: Vec::new(), count: 0, bytes: 0 }
     }
 
     /// The traffic class of a Raft message.
@@ -244,6 +251,7 @@ impl RaftBatch {
             self.parts.extend(payloads);
         }
         self.count += 1;
+        self.has_priority &= group == PRIORITY_GROUP;
     }
 
     /// Whether a message with a payload of `next_bytes` needs a new batch. An empty batch accepts any size.
@@ -262,7 +270,7 @@ impl RaftBatch {
         let mut first = self.parts[0].to_vec();
         first[1..3].copy_from_slice(&self.count.to_le_bytes());
         self.parts[0] = first.into();
-        Some(Outgoing { class: self.class, parts: self.parts })
+        Some(Outgoing { class: self.class, has_priority: self.has_priority, parts: self.parts })
     }
 }
 

@@ -13,6 +13,8 @@ use super::{Groups, INCOMING_GROUP_OFFSET};
 use crate::table::InlineLimits;
 use crate::transport::Link;
 
+const _: () = assert!(METADATA.0 == cluster::wire::PRIORITY_GROUP.0);
+
 /// More work means load, and the log thread is then needed for writing.
 const INLINE_LIMITS: InlineLimits = InlineLimits { steps: 16, bytes: 64 * 1024 };
 
