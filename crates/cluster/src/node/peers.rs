@@ -22,6 +22,8 @@ struct Peer {
     heard_at: Mutex<Duration>,
     /// Nothing has arrived from it for an election timeout.
     is_silent: bool,
+    /// Snapshot pieces were waiting in its outbox when its last snapshot message arrived.
+    has_snapshot_backlog: bool,
     /// The last status that this node sent to it.
     sent_status: Option<NodeStatus>,
     batches: Batches,
@@ -78,6 +80,16 @@ impl Peers {
         if let Some(peer) = self.0.get_mut(&peer) {
             peer.good_since = now;
         }
+    }
+
+    pub(super) fn set_snapshot_backlog(&mut self, peer: MemberId, has_backlog: bool) {
+        if let Some(peer) = self.0.get_mut(&peer) {
+            peer.has_snapshot_backlog = has_backlog;
+        }
+    }
+
+    pub(super) fn has_snapshot_backlog(&self, peer: MemberId) -> bool {
+        self.0.get(&peer).is_some_and(|peer| peer.has_snapshot_backlog)
     }
 
     /// Records the arrival of a message.

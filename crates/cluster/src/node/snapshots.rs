@@ -22,8 +22,8 @@ use storage::{GroupId, Index, Term};
 use super::{
     Node,
     transfer::{
-        IDLE_TIMEOUT, OFFER_TTL, Offer, PIECE_BYTES, RETRY_INTERVAL, Receiving, SILENCE_TIMEOUT, STORE_RETRY_DELAY,
-        Sending, WINDOW_BYTES,
+        IDLE_TIMEOUT, MIN_BACKLOG_BYTES, OFFER_TTL, Offer, PIECE_BYTES, RETRY_INTERVAL, Receiving, SILENCE_TIMEOUT,
+        STORE_RETRY_DELAY, Sending, WINDOW_BYTES,
     },
 };
 use crate::{
@@ -229,11 +229,15 @@ impl Node {
                 if sending.snapshot != snapshot {
                     return;
                 }
+                sending.active_at = now;
+                // The missing pieces may still be queued. If they are lost, the receiver repeats its acceptance.
+                if sending.accepted && self.peers.has_snapshot_backlog(peer) {
+                    return;
+                }
                 sending.accepted = true;
                 sending.have = Some(have);
                 (sending.sent, sending.stored) = (offset, offset);
                 (sending.piece_requested, sending.finished) = (false, false);
-                sending.active_at = now;
                 self.request_piece(group, peer);
             }
             SnapshotMessage::Refuse { snapshot } => {
@@ -352,6 +356,11 @@ impl Node {
     }
 
     // ---- links and time -----------------------------------------------------------------------------------------------
+
+    /// Reports the bytes of snapshot messages in a peer's outbox. The driver calls it before it passes on a snapshot message of that peer.
+    pub fn set_snapshot_backlog(&mut self, peer: MemberId, bytes: usize) {
+        self.peers.set_snapshot_backlog(peer, bytes >= MIN_BACKLOG_BYTES);
+    }
 
     pub(super) fn resume_transfers(&mut self, peer: MemberId, now: Duration) {
         let repeated: Vec<GroupId> = self.sending_to(peer);

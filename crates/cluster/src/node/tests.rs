@@ -568,3 +568,31 @@ fn an_entry_in_transit_is_neither_overtaken_nor_sent_again_unless_it_was_lost() 
     assert_eq!(leader.appends_after(MsgHeartbeatResponse, Index(0)), [(Class::Append, 0)]);
     assert_eq!(leader.appends_after(MsgAppendResponse, matched), [(Class::Append, 1)]);
 }
+
+#[test]
+fn snapshot_pieces_are_not_sent_again_while_they_are_queued() {
+    let Lied { mut node, now, .. } = Lied::new(1);
+    let peer = MemberId::of([2; 16]);
+    let snapshot = SnapshotId { index: Index(1), term: Term(1), maker: node.me() };
+    let sending = transfer::Sending {
+        snapshot,
+        term: 1,
+        contents: raft::eraftpb::Snapshot::default(),
+        accepted: true,
+        have: None,
+        sent: transfer::WINDOW_BYTES,
+        stored: 0,
+        piece_requested: false,
+        finished: false,
+        active_at: now,
+        sent_at: now,
+    };
+    node.transfers.sending.insert((GROUP, peer), sending);
+    for (backlog, is_resent) in [(transfer::PIECE_BYTES, false), (0, true)] {
+        node.set_snapshot_backlog(peer, backlog);
+        let accept = SnapshotMessage::Accept { snapshot, offset: 0, have: Bytes::new() };
+        node.receive_decoded(peer, PeerMessage::Snapshot(GROUP, accept), now);
+        let is_wanted = node.outputs.events.iter().any(|(_, event)| matches!(event, Event::PieceWanted { .. }));
+        assert_eq!(is_wanted, is_resent);
+    }
+}

@@ -14,6 +14,8 @@ pub(super) const PIECE_BYTES: usize = 256 << 10;
 pub(super) const WINDOW_BYTES: u64 = 1 << 20;
 /// An unanswered offer or acceptance is repeated after this time.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// No piece is sent again while this many bytes of snapshot messages are in the outbox. Repeated offers alone are smaller.
+pub(super) const MIN_BACKLOG_BYTES: usize = 16 << 10;
 /// A receiver that answers no offer for this long has probably stopped or closed its replica.
 pub(super) const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A transfer without progress is aborted after this time. Raft then starts another.

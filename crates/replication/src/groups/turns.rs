@@ -97,7 +97,13 @@ impl Groups {
     pub(crate) fn receive(&self, from: MemberId, message: PeerMessage) {
         match message.sole_group() {
             Some(group) => self.with_group(group, Handler::Shard, |group, now| group.receive(from, message, now)),
-            None => self.with_node(|node, now| node.receive_decoded(from, message, now)),
+            None => self.with_node(|node, now| {
+                if matches!(message, PeerMessage::Snapshot(..)) {
+                    let backlog = self.peers.link(from).map_or(0, |link| link.waiting_snapshot_bytes());
+                    node.set_snapshot_backlog(from, backlog);
+                }
+                node.receive_decoded(from, message, now);
+            }),
         };
     }
 

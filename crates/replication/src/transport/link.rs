@@ -194,6 +194,11 @@ impl Link {
         start..start + outbox.waiting_in(Class::User) as u64
     }
 
+    /// The bytes of snapshot messages in the outbox.
+    pub(crate) fn waiting_snapshot_bytes(&self) -> usize {
+        self.outbox.lock().waiting_in(Class::Bulk)
+    }
+
     /// Whether entries fill half of their share of the outbox.
     pub(crate) fn is_congested(&self) -> bool {
         self.outbox.lock().waiting_in(Class::Append) >= MAX_APPEND_BYTES / 2
