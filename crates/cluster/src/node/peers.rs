@@ -215,7 +215,12 @@ mod tests {
                 let mut append = Message::default();
                 append.set_msg_type(MessageType::MsgAppend);
                 (append.term, append.log_term, append.index) = (1, 1, index);
-                append.entries.push(raft_entry(index + 1, 1, EntryType::EntryNormal, vec![0; 1000].into()));
+                append.entries.push(raft_entry(
+                    index + 1,
+                    1,
+                    EntryType::EntryNormal,
+                    bytes::Bytes::from(vec![0; 1000]),
+                ));
                 batches.add(peer, group, &append, &mut sends);
             }
             batches.flush(peer, &mut sends);
