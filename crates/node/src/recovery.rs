@@ -125,7 +125,8 @@ pub fn known_peers(settings: &Settings) -> (Option<[u8; 16]>, Vec<String>) {
     let dir = &settings.data_dir;
     let Ok((snapshots, _lock)) = durable::open_snapshots(dir) else { return (None, Vec::new()) };
     let me = storage::Identity::load(&DiskFs, dir).ok().flatten().map(|identity| MemberId::of(identity.node).raw());
-    let others = salvaged_nodes(&snapshots, dir).into_iter().filter(|(id, _)| Some(*id) != me);
+    // A removal can be uncommitted, so a removed node can still be part of a majority.
+    let others = salvaged_nodes(&snapshots, dir).added.into_iter().filter(|(id, _)| Some(*id) != me);
     let formation = stored_formation(settings, snapshots).ok();
     let contacts = formation.iter().flat_map(StoredFormation::contacts).map(|(_, address)| address);
     let addresses = others.map(|(_, node)| node.address).chain(contacts).map(String::from).collect();

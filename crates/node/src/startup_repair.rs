@@ -48,7 +48,8 @@ pub async fn repair(
     let snapshots = Snapshots::open(Arc::new(DiskFs), &dir.join("snapshots"), identity.node);
     let snapshots = snapshots.map_err(StartError::from)?;
     let Some(check) = QuorumCheck::new(own, identity.node, &snapshots) else { return Ok(false) };
-    let others = salvaged_nodes(&snapshots, dir).into_iter().filter(|(id, _)| *id != MemberId::of(identity.node).raw());
+    let (nodes, me) = (salvaged_nodes(&snapshots, dir), MemberId::of(identity.node).raw());
+    let others = nodes.added.into_iter().filter(|(id, _)| *id != me && !nodes.removed.contains(id));
     let check = check.with_members(others.map(|(_, node)| (node.name, node.address)).collect());
     let (file, detail) = match loss {
         DataLoss::File(damage) => (damage.file.clone(), format!("{} (at byte {})", damage.lost, damage.offset)),

@@ -70,6 +70,38 @@ fn a_restore_drill_with_a_new_node_list_forms_its_own_cluster() {
 }
 
 #[test]
+fn a_corrupt_copy_with_a_new_node_list_does_not_repair_itself_from_the_original_cluster() {
+    let mut cluster = Cluster::start();
+    declare(cluster.node(0));
+    // The log then names more members than the cluster has.
+    for number in [0, 1] {
+        cluster.is_whole();
+        cluster.lose_disk(number);
+        cluster.start_one(number);
+    }
+    fill(cluster.node(0), 0..COUNT);
+    cluster.is_whole();
+    let (directory, original) = (tempfile::tempdir().expect("a temporary directory"), cluster.node(2).data_dir());
+    cluster.stop(2);
+    copy(&original, &directory.path().join("2"));
+    // The corruption is in the body of the first message, so the membership changes stay readable.
+    let log = newest_log_file(&directory.path().join("2"));
+    let body = fs::read(&log).expect("the file is readable").windows(64).position(|bytes| bytes == [b'0'; 64]);
+    flip(&log, body.expect("the log has a message") as u64);
+
+    let [x, y, z] = [(); 3].map(|()| free_address().to_string());
+    for peers in [format!("x={x},y={y},z={z}"), format!("z={z}")] {
+        let options = [("--node-name", "z"), ("--cluster-listen", z.as_str()), ("--peers", peers.as_str())];
+        let mut corrupt = setup_of_copy(&cluster, 2, directory.path(), &options);
+        corrupt.config.get_or_insert_default().push_str("cluster_formation.discovery_retry_limit = 2\n");
+        let refusal = Node::try_start(corrupt).err().expect("the copy does not start");
+        assert!(refusal.reason().contains("no running node confirms"), "{}", refusal.reason());
+    }
+    cluster.start_missing();
+    assert_is_unchanged(&cluster);
+}
+
+#[test]
 fn a_copy_does_not_take_the_place_of_its_connected_original() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let cluster = cluster_with_backups(directory.path());

@@ -148,8 +148,8 @@ pub(crate) fn stored_nodes(store: &Store) -> Result<StoredNodes, StorageError> {
     Ok(nodes)
 }
 
-/// The nodes that the intact parts of a corrupt data directory name. It reads all log files, and changes nothing.
-pub(crate) fn salvaged_nodes(snapshots: &Snapshots, data_dir: &Path) -> BTreeMap<u64, NodeRecord> {
+/// The membership changes in the intact parts of a corrupt data directory. It reads all log files, and changes nothing.
+pub(crate) fn salvaged_nodes(snapshots: &Snapshots, data_dir: &Path) -> StoredNodes {
     let mut nodes = nodes_in_snapshot(snapshots).unwrap_or_default();
     let files = std::fs::read_dir(data_dir.join("log")).into_iter().flatten().flatten().map(|file| file.path());
     for path in files.filter(|path| path.extension().is_some_and(|it| it == "log")).collect::<BTreeSet<_>>() {
@@ -160,7 +160,7 @@ pub(crate) fn salvaged_nodes(snapshots: &Snapshots, data_dir: &Path) -> BTreeMap
             }
         });
     }
-    nodes.added
+    nodes
 }
 
 /// Adds the membership changes of a log entry.

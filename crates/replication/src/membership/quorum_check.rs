@@ -3,6 +3,10 @@
 //! The node connects with a random ID, so it takes no part in Raft. A node of an earlier release treats the request as an
 //! unknown admin request and responds with JSON, which counts as no response.
 //!
+//! A node that has a node list uses no stored address. Its data can be a copy, and a repair from the original cluster would remove the
+//! original member. The stored membership cannot rule that out, because it can be incomplete or outdated. The node learns further addresses
+//! only from members that respond or that connect to it.
+//!
 //! | Message | Contents, little-endian |
 //! |---|---|
 //! | Request | The byte 3 and the member ID (u64). A repair adds its cluster ID (16 bytes), and for each group its number, and the index and the lowest and highest possible term of its last committed and its last entry (u64 each). |
@@ -29,7 +33,6 @@ use super::invitation::{Caller, asked_to_join};
 use super::log_comparison::{self, DIVERGED_FLAG, LogEnds, SUPERSEDED_FLAG, VERIFIED_FLAG};
 use super::run_histories::RunHistories;
 use super::stored_formation::{Contacts, StoredFormation, store_joined};
-use super::superseded_addresses::superseded_addresses;
 use crate::groups::Groups;
 use crate::settings::ClusterSettings;
 use crate::start_error::StartError;
@@ -150,19 +153,18 @@ impl QuorumCheck {
         }
         let cluster = formation.as_ref().map(StoredFormation::cluster_id).unwrap_or_default();
         let contacts = formation.as_ref().map(StoredFormation::contacts).unwrap_or_default();
-        let superseded = superseded_addresses(own, &contacts);
-        let mut addresses: BTreeMap<_, _> = contacts.into_iter().filter(|(_, at)| !superseded.contains(at)).collect();
+        let has_contacts = contacts.iter().any(|(name, _)| **name != *own.name);
+        let mut addresses: BTreeMap<_, _> = contacts.into_iter().filter(|_| own.peers.is_empty()).collect();
         addresses.extend(own.peers.iter().map(|(name, address)| (name.as_str().into(), address.as_str().into())));
         addresses.remove(own.name.as_str());
-        let has_peers = !addresses.is_empty() || histories.knows_peers();
+        let has_peers = has_contacts || !addresses.is_empty() || histories.knows_peers();
         has_peers.then(|| Self { own: own.clone(), member, cluster, histories, addresses, stored_members: Vec::new() })
     }
 
-    /// Also asks the members that the node's metadata names. A founder without a node list knows no other addresses.
+    /// Also asks the members that the node's metadata names, unless the node has a node list. A founder knows no other addresses.
     #[must_use]
     pub fn with_members(mut self, mut members: Vec<(Box<str>, Box<str>)>) -> Self {
-        let superseded = superseded_addresses(&self.own, &members);
-        members.retain(|(_, address)| !address.is_empty() && !superseded.contains(address));
+        members.retain(|(_, address)| self.own.peers.is_empty() && !address.is_empty());
         self.stored_members = members;
         self
     }
@@ -186,7 +188,7 @@ impl QuorumCheck {
         let (credentials, local) = (Credentials::load(&self.own)?, temporary_identity(&self.own)?);
         let body = self.member.raw().to_le_bytes().into_iter().chain(self.cluster).chain(log_comparison::encode(ends));
         let (body, started) = (Bytes::from_iter(body), Instant::now());
-        // The stored addresses can be incomplete. Members connect to this node, and tell it the others.
+        // The known addresses can be incomplete or outdated. Members connect to this node, and tell it the others.
         let own = self.own.clone();
         let mut listener = Box::pin(async {
             loop {

@@ -14,9 +14,8 @@ pub(super) fn superseded_addresses(own: &ClusterSettings, stored: &Contacts) -> 
     let is_listed = |(name, address): &(Box<str>, Box<str>)| {
         own.peers.iter().any(|(listed, at)| is_name_of(listed, name) || **at == **address)
     };
-    // A shorter list can be meant as an addition.
-    let is_complete = own.peers.len() >= others().count().max(2);
-    let is_replaced = is_complete && !others().any(is_listed);
+    // The number of stored members is no criterion: it can be outdated, and it includes standbys. A list of one names only this node.
+    let is_replaced = own.peers.len() > 1 && !others().any(is_listed);
     others().filter(|_| is_replaced).map(|(_, address)| address.clone()).collect()
 }
 
@@ -25,7 +24,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_list_that_replaces_all_other_members_supersedes_their_addresses() {
+    fn only_a_list_without_a_stored_member_supersedes_the_stored_addresses() {
         let stored: Contacts = ["b", "c", "d"].map(|name| (name.into(), format!("{name}:1").into())).into();
         let count = |list: &[(&str, &str)]| {
             let peers = list.iter().map(|&(name, address)| (name.to_owned(), address.to_owned())).collect();
@@ -34,7 +33,8 @@ mod tests {
         assert_eq!(count(&[("x", "x:1"), ("y", "y:1"), ("z", "z:1")]), 3);
         assert_eq!(count(&[("x", "x:1"), ("y", "y:1"), ("c", "z:1")]), 0);
         assert_eq!(count(&[("x", "x:1"), ("y", "y:1"), ("z", "c:1")]), 0);
-        assert_eq!(count(&[("x", "x:1"), ("y", "y:1")]), 0);
+        assert_eq!(count(&[("x", "x:1"), ("y", "y:1")]), 3);
+        assert_eq!(count(&[("x", "x:1")]), 0);
         assert_eq!(count(&[]), 0);
     }
 }
