@@ -654,3 +654,15 @@ fn the_record_of_a_clock_lead_is_read() {
     let report = String::from_utf8(recover.output().expect("it runs").stdout).expect("UTF-8");
     assert!(report.contains("was 86399 seconds ahead"), "{report}");
 }
+
+/// Node `c` has missed two of five messages, and several elections that the other nodes have recorded.
+#[test]
+fn a_node_that_has_missed_recorded_elections_catches_up() {
+    let cluster = Cluster::start_as("", |number, setup| {
+        unpack("term-starts", NAMES[number], setup.data_dir.as_ref().expect("each has its own"));
+    });
+    cluster.is_whole();
+    Wire::open(cluster.node(2)).has_ready("q", 5);
+    let log = cluster.node(0).log();
+    assert!(!log.contains("cannot read the record of earlier elections"), "{log}");
+}
