@@ -92,6 +92,60 @@ impl Group {
         Ok(())
     }
 
+    /// Whether the log ends with an entry of this term. The whole log is then a prefix of the log of that term's leader.
+    pub(super) fn ends_in_term(&self, term: u64) -> bool {
+        self.raft.raft.raft_log.match_term(self.last(), term)
+    }
+
+    /// The highest index that the response to `message` may acknowledge, if Raft could exceed it.
+    ///
+    /// Raft answers an append below the commit index with the commit index, although the leader can have other entries up to there.
+    /// With this limit, the leader sends those entries, and [`Group::check_history`] compares them.
+    ///
+    /// A compacted entry is acknowledged unless its term is too high, because a healthy follower could not catch up otherwise. Such an entry
+    /// precedes the leader's term, so its acknowledgement commits nothing.
+    pub(super) fn acknowledgement_limit(&self, message: &Message) -> Option<u64> {
+        let is_below_commit = message.get_msg_type() == MessageType::MsgAppend && message.index < self.committed();
+        (is_below_commit && !self.ends_in_term(message.term)).then(|| message.index + message.entries.len() as u64)
+    }
+
+    /// Applies the limit to the responses in Raft's outbox, from position `first` on.
+    pub(super) fn limit_acknowledgements(&mut self, first: usize, limit: u64) {
+        for response in self.raft.raft.msgs.iter_mut().skip(first) {
+            if response.get_msg_type() == MessageType::MsgAppendResponse {
+                // A leader drops a response whose commit index exceeds its log.
+                (response.index, response.commit) = (response.index.min(limit), response.commit.min(limit));
+            }
+        }
+    }
+
+    /// Returns `true` if a follower's response must be ignored, because its commit index is ahead of this leader's in the leader's own term.
+    /// That follower has another history, or a later leader exists. Followers of earlier releases do not limit their acknowledgements.
+    ///
+    /// A heartbeat response is answered with an empty append, which stops the follower only if its committed entry has another term.
+    pub(super) fn probe_diverged_follower(&mut self, response: &Message) -> bool {
+        let kind = response.get_msg_type();
+        let is_response = matches!(kind, MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse);
+        if !is_response || response.commit <= self.committed() || response.term != self.term() || !self.is_leader() {
+            return false;
+        }
+        let (index, raft) = (response.commit.min(self.last()), &mut self.raft.raft);
+        // A new leader can be unaware that entries of earlier terms are committed.
+        if !raft.raft_log.match_term(index, raft.term) {
+            return false;
+        }
+        // The response to a probe causes no further probe, so the heartbeats limit their rate.
+        if kind == MessageType::MsgHeartbeatResponse {
+            let mut probe = Message::default();
+            probe.set_msg_type(MessageType::MsgAppend);
+            (probe.from, probe.to, probe.term) = (raft.id, response.from, raft.term);
+            (probe.index, probe.log_term) = (index, raft.term);
+            raft.msgs.push(probe);
+            self.dirty = true;
+        }
+        true
+    }
+
     /// Moves a new candidacy to a random later term if this member may have been restored. Entries are compared by index and term, so it must
     /// not reuse a term of the history that it has forgotten. For Raft this is the same as a series of lost elections.
     pub(super) fn skip_terms(&mut self) {

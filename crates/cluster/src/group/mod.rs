@@ -10,6 +10,8 @@ mod catch_up;
 mod closing;
 mod disk;
 mod divergence;
+#[cfg(test)]
+mod divergence_tests;
 mod election;
 mod epoch;
 mod first_election;
@@ -357,6 +359,9 @@ impl Group {
         if let Err(fault) = self.check_history(&message) {
             return self.fail(fault, out);
         }
+        if self.probe_diverged_follower(&message) {
+            return;
+        }
         if !self.passes_first_election(&message) || kind == MessageType::MsgAppend && !self.may_append(&message, out) {
             return;
         }
@@ -387,8 +392,12 @@ impl Group {
         // While later entries are in flight, a later append carries the new commit index.
         let has_more = kind == MessageType::MsgAppendResponse && message.index < self.last();
         self.raft.skip_bcast_commit(has_more);
+        let (limit, queued) = (self.acknowledgement_limit(&message), self.raft.raft.msgs.len());
         // An error means that Raft ignores the message, for example one from a former member.
         let _ = self.raft.step(message);
+        if let Some(limit) = limit {
+            self.limit_acknowledgements(queued, limit);
+        }
         self.raft.skip_bcast_commit(false);
         if let Some((leader, promise)) = heartbeat
             && self.raft.raft.leader_id == leader

@@ -10,7 +10,7 @@ use storage::{
 
 use crate::{Config, Configuration, Event, GroupStart, MemberId, Node, PROPOSED_TAG};
 
-struct Ignored;
+pub(super) struct Ignored;
 
 impl Completion for Ignored {
     fn written(&self, _: Written<'_>) {}

@@ -47,6 +47,10 @@ impl Group {
         if self.failed || term != self.term() || self.leader() != Some(snapshot.maker) {
             return false;
         }
+        // Raft would acknowledge the commit index without a comparison. The leader continues with appends instead.
+        if !self.wants(snapshot) && !self.ends_in_term(term) {
+            return false;
+        }
         let mut message = message(snapshot.maker, self.me, term, offered);
         if super::guard::check(&self.raft, &mut message) != super::Verdict::Step {
             return false;

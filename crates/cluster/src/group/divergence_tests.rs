@@ -1,0 +1,153 @@
+//! Acknowledgements between a leader and a follower whose committed log is longer.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use raft::eraftpb::{EntryType, Message, MessageType};
+use storage::{Entry, GroupId, Identity, Index, Log, LogOptions, Operation, SimFs, Submission, Term, Ticket};
+
+use super::{Group, Output, make_snapshot, raft_entry, replay_tests::Ignored};
+use crate::event::{Event, Fault, SnapshotId};
+use crate::{Config, Configuration, GroupStart, MemberId, PROPOSED_TAG};
+
+const LEADER: u8 = 1;
+const FOLLOWER: u8 = 2;
+/// The term of the leader. All stored entries have term 1.
+const TERM: u64 = 2;
+
+fn id(node: u8) -> MemberId {
+    MemberId::of([node; 16])
+}
+
+fn voters() -> Configuration {
+    Configuration::of_voters([1, 2, 3].map(id))
+}
+
+struct Member {
+    group: Group,
+    out: Output,
+    _writer: storage::Writer,
+}
+
+impl Member {
+    /// A member that has committed the entries up to `last`.
+    fn open(node: u8, last: u64, is_compacted: bool) -> Self {
+        let options = LogOptions { file_bytes: 1 << 20, reserve_bytes: 16 << 10, ..LogOptions::default() };
+        let (fs, identity) = (Arc::new(SimFs::new(1)), Identity { node: [node; 16], cluster: [0; 16] });
+        let (log, mut writer, _) = Log::open(fs, "log".as_ref(), identity, options, Arc::new(Ignored)).unwrap();
+        let append = |index| {
+            let (index, term, payload) = (Index(index), Term(1), Bytes::from_static(b"entry"));
+            Operation::Append(Entry { index, term, tag: PROPOSED_TAG, payload, tail: Bytes::new() })
+        };
+        let (group, operations) = (GroupId(1), (1..=last).map(append).collect());
+        log.submit(Submission { group, ticket: Ticket(1), critical: false, lazy: false, operations });
+        writer.turn();
+        let (applied, bootstrap) = (Index(if is_compacted { last } else { 0 }), Some(voters()));
+        let start = GroupStart { group, applied, bootstrap, accept_damage: false, force_sole_voter: false };
+        let config = Arc::new(Config::default());
+        let group = Group::open(id(node), &config, &Arc::default(), &log, &start, Duration::ZERO).unwrap();
+        Self { group, out: Output::default(), _writer: writer }
+    }
+
+    /// A leader whose term starts at index 11.
+    fn leader() -> Self {
+        let mut leader = Self::open(LEADER, 10, false);
+        leader.group.raft.raft.become_candidate();
+        leader.group.raft.raft.become_leader();
+        assert_eq!((leader.group.term(), leader.group.last()), (TERM, 11));
+        leader
+    }
+
+    /// Returns the messages that the member sends in response.
+    fn receive(&mut self, messages: impl IntoIterator<Item = Message>) -> Vec<Message> {
+        for message in messages {
+            self.group.receive(message, Duration::ZERO, &mut self.out);
+        }
+        std::mem::take(&mut self.group.raft.raft.msgs)
+    }
+
+    fn acknowledged(&mut self, append: Message) -> Vec<u64> {
+        self.receive([append]).iter().filter(|response| !response.reject).map(|response| response.index).collect()
+    }
+
+    fn has_diverged(&self) -> bool {
+        self.out.events.iter().any(|event| matches!(event, Event::Failed(Fault::Diverged { .. })))
+    }
+}
+
+fn message(kind: MessageType, from: u8, to: u8) -> Message {
+    let mut message = Message::default();
+    message.set_msg_type(kind);
+    (message.from, message.to, message.term) = (id(from).raw(), id(to).raw(), TERM);
+    message
+}
+
+/// An append of entries with these terms, after an entry of term 1.
+fn append(index: u64, terms: &[u64]) -> Message {
+    let mut append = message(MessageType::MsgAppend, LEADER, FOLLOWER);
+    (append.index, append.log_term, append.commit) = (index, 1, index);
+    for (term, index) in terms.iter().zip(index + 1..) {
+        append.entries.push(raft_entry(index, *term, EntryType::EntryNormal, Bytes::new()));
+    }
+    append
+}
+
+fn response(kind: MessageType, index: u64) -> Message {
+    let mut response = message(kind, FOLLOWER, LEADER);
+    (response.index, response.commit) = (index, index);
+    response
+}
+
+#[test]
+fn a_follower_with_a_longer_history_stops_under_an_idle_leader() {
+    for is_compacted in [false, true] {
+        let (mut leader, mut follower) = (Member::leader(), Member::open(FOLLOWER, 40, is_compacted));
+        let responses = follower.receive([append(10, &[])]);
+        assert_eq!(Vec::from_iter(responses.iter().map(|it| (it.index, it.commit))), [(10, 10)]);
+        assert!(follower.receive(leader.receive(responses)).is_empty());
+        assert!(follower.has_diverged());
+        assert_eq!(leader.group.matched(id(FOLLOWER)), Some(10));
+    }
+}
+
+#[test]
+fn stale_appends_and_a_lower_commit_index_do_not_stop_a_healthy_follower() {
+    for is_compacted in [false, true] {
+        let mut follower = Member::open(FOLLOWER, 40, is_compacted);
+        assert_eq!(follower.acknowledged(append(10, &[1, 1])), [12]);
+        assert_eq!(follower.acknowledged(append(39, &[1, TERM])), [40]);
+        assert_eq!(follower.acknowledged(append(40, &[TERM])), [41]);
+        // The entry of the leader's term verifies the whole log.
+        assert_eq!(follower.acknowledged(append(10, &[])), [40]);
+        assert!(!follower.group.is_failed());
+    }
+}
+
+#[test]
+fn a_snapshot_below_the_commit_index_does_not_acknowledge_the_commit_index() {
+    let mut follower = Member::open(FOLLOWER, 40, false);
+    follower.receive([message(MessageType::MsgHeartbeat, LEADER, FOLLOWER)]);
+    let snapshot = SnapshotId { index: Index(10), term: Term(1), maker: id(LEADER) };
+    assert!(!follower.group.install(snapshot, TERM, make_snapshot(10, 1, &voters(), 1)));
+    assert!(follower.group.raft.raft.msgs.is_empty());
+}
+
+#[test]
+fn a_leader_ignores_and_probes_a_diverged_follower_of_an_earlier_release() {
+    let mut leader = Member::leader();
+    assert!(leader.receive([response(MessageType::MsgAppendResponse, 11)]).is_empty());
+    assert_eq!(leader.group.matched(id(FOLLOWER)), Some(0));
+    for commit in [11, 40] {
+        let mut follower = Member::open(FOLLOWER, commit, false);
+        follower.receive(leader.receive([response(MessageType::MsgHeartbeatResponse, commit)]));
+        assert!(follower.has_diverged());
+    }
+}
+
+#[test]
+fn a_new_leader_accepts_a_higher_commit_index_of_an_earlier_term() {
+    let mut leader = Member::leader();
+    leader.group.raft.raft.raft_log.committed = 5;
+    leader.receive([response(MessageType::MsgAppendResponse, 10)]);
+    assert_eq!(leader.group.matched(id(FOLLOWER)), Some(10));
+}
