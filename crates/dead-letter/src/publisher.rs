@@ -92,8 +92,10 @@ pub struct DeadLetterPublisher {
     in_flight_bytes: BTreeMap<ShardSlot, usize>,
     /// The unfinished turns that have ended a step of a fan-out.
     step_turns: Vec<u64>,
-    /// Letters wait for current metadata. A stale route could miss their target and drop them.
-    lease: LeaseCheck,
+    /// The letters that wait for metadata as recent as their arrival. A stale route could miss their target and drop them.
+    awaiting_lease: Vec<PendingDeadLetter>,
+    /// Its position is the length of `awaiting_lease`.
+    lease: LeaseCheck<usize>,
     /// The monotonic time from which the next dropped delayed message is logged.
     warns_at_ms: u64,
 }
@@ -113,6 +115,7 @@ impl DeadLetterPublisher {
             sent: FxHashMap::default(),
             in_flight_bytes: BTreeMap::new(),
             step_turns: Vec::new(),
+            awaiting_lease: Vec::new(),
             lease: LeaseCheck::default(),
             warns_at_ms: 0,
         }
@@ -130,15 +133,16 @@ impl DeadLetterPublisher {
             if has_outage {
                 self.bypass_unavailable_shards();
             }
-            self.waiting.extend(letters.drain(..));
+            self.awaiting_lease.append(&mut letters);
+            while !self.awaiting_lease.is_empty()
+                && let Some(covered) = self.lease.current_as_of(self.shards.metadata(), self.awaiting_lease.len())
+            {
+                self.waiting.extend(self.awaiting_lease.drain(..covered));
+            }
             for event in events.drain(..) {
                 self.event(event);
             }
-            while !self.waiting.is_empty()
-                && self.has_room()
-                && self.step_turns.len() < IN_FLIGHT_STEPS
-                && self.lease.is_current(self.shards.metadata())
-            {
+            while !self.waiting.is_empty() && self.has_room() && self.step_turns.len() < IN_FLIGHT_STEPS {
                 self.turn();
                 if self.outlet.is_step_full() {
                     self.outlet.end_step().await;
@@ -378,7 +382,7 @@ impl DeadLetterPublisher {
 async fn wait(
     inbox: &Mailbox<PendingDeadLetter>,
     handle: &ConnectionHandle,
-    lease: &LeaseCheck,
+    lease: &LeaseCheck<usize>,
     letters: &mut Vec<PendingDeadLetter>,
     events: &mut Vec<Event>,
 ) {

@@ -18,6 +18,7 @@ use bytes::Bytes;
 use hyper::body::Frame;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 use topology::auth::User;
 
 use crate::HttpLimits;
@@ -40,6 +41,11 @@ const BERT: &str = "application/bert";
 const TEXT: &str = "text/plain";
 /// How long a request waits for the node to learn of changes made through other nodes. Below the default timeout of a Kubernetes probe.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(800);
+/// How long a request that [needs current permissions](needs_current_permissions) waits. It outlasts a metadata election.
+const AUTHORIZATION_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often such a request checks whether the node's overdue lease request has been answered.
+const AUTHORIZATION_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+const CANNOT_AUTHORIZE: &str = "cannot authorize the request: this node's users and permissions may be outdated";
 const MAY_BE_STALE: &str = "not found on this node, which cannot reach the metadata leader";
 
 /// Where a request comes from.
@@ -70,12 +76,22 @@ pub(crate) async fn respond(
     } else if let Some(verb) = resource.verb(&method) {
         let accept = request.headers().get(header::ACCEPT).cloned();
         let slot = request.extensions().get::<Arc<Slot>>().cloned();
-        let is_current = site.administration.node().catch_up(CATCH_UP_TIMEOUT).await;
+        let is_required = needs_current_permissions(resource, verb);
+        let is_current = if is_required {
+            await_current_metadata(&site).await
+        } else {
+            site.administration.node().catch_up(CATCH_UP_TIMEOUT).await
+        };
         let refuse = |failure: &Failure| match failure.status {
             StatusCode::NOT_FOUND if !is_current => refuse(&Failure::unavailable(MAY_BE_STALE)),
             _ => refuse(failure),
         };
-        match call(&site, verb, parts, request).await {
+        let authorized = if is_required && !is_current {
+            Err(Failure::unavailable(CANNOT_AUTHORIZE).into())
+        } else {
+            call(&site, verb, parts, request).await
+        };
+        match authorized {
             Ok((mut call, _reservation)) => {
                 let _protection = slot.filter(|_| call.user.is_some()).map(Slot::protect);
                 match run(resource, verb, &mut call).await {
@@ -98,6 +114,24 @@ pub(crate) async fn respond(
     };
     add_headers(&site, origin.as_ref(), &mut response);
     response
+}
+
+/// Whether a request changes state, reads messages or needs an administrator. Other reads serve to diagnose a node without a majority.
+fn needs_current_permissions(resource: &Resource, verb: &Verb) -> bool {
+    let reads_messages = resource.path.split('/').any(|segment| segment == "messages");
+    verb.role != Role::Public && (verb.method != Method::GET || verb.role == Role::Administrator || reads_messages)
+}
+
+/// Waits until the node has every metadata change that completed before this call. Returns `false` after a timeout.
+async fn await_current_metadata(site: &Site) -> bool {
+    let deadline = Instant::now() + AUTHORIZATION_TIMEOUT;
+    while let Some(remaining) = deadline.checked_duration_since(Instant::now()).filter(|it| !it.is_zero()) {
+        if site.administration.node().catch_up(remaining).await {
+            return true;
+        }
+        tokio::time::sleep(AUTHORIZATION_RETRY_INTERVAL).await;
+    }
+    false
 }
 
 /// Responds to a request for an unknown path. RabbitMQ treats such a path as a missing static file, which can only be read.

@@ -27,7 +27,8 @@ pub struct MetadataHandle {
 }
 
 impl MetadataHandle {
-    pub(crate) fn new(started: Instant) -> Self {
+    /// A handle without a lease. `started` is the origin of the lease times.
+    pub fn new(started: Instant) -> Self {
         Self {
             mailbox: Arc::default(),
             started,

@@ -1,4 +1,7 @@
 //! Checks the metadata lease on behalf of a task that removes messages by rule.
+//!
+//! A valid lease proves that the metadata is current. A lease that has expired on arrival proves only that the metadata includes the
+//! changes that completed before the request. The delay since that request has no upper bound.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -9,43 +12,109 @@ use queue::Token;
 use replication::MetadataHandle;
 use topology::ConnectionId;
 
-/// Finds out whether this node's metadata is current, and requests the lease if it is not.
+/// Finds out how recent this node's metadata is, and requests the lease if it has expired.
+///
+/// `P` is the caller's position, such as a time or a number of received items.
 #[derive(Debug, Default)]
-pub struct LeaseCheck {
-    /// Receives the response to the pending request.
-    request: Option<Arc<ConnectionHandle>>,
-    /// The pending request follows one whose lease had expired on arrival.
-    is_repeated: bool,
+pub struct LeaseCheck<P = ()> {
+    /// The receiver of the response to the pending request, and the position at which the request was sent.
+    request: Option<(Arc<ConnectionHandle>, P)>,
 }
 
-impl LeaseCheck {
-    /// Whether the metadata is current. After `false`, call it again when [`Self::poll_response`] is ready. Shards are woken instead.
+impl<P: Copy> LeaseCheck<P> {
+    /// The position as of which the metadata is current: `now` under a valid lease, or else the position of an answered request.
     ///
-    /// A lease that has expired on arrival proves nothing, because a network partition may have delayed it. Two in a row are
-    /// accepted, so that a node with a slow connection makes progress.
-    pub fn is_current(&mut self, metadata: &MetadataHandle) -> bool {
-        let is_answered = self.request.take_if(|handle| !handle.mailbox.is_empty()).is_some();
-        if metadata.is_up_to_date() || (is_answered && self.is_repeated) {
+    /// After `None`, call it again when [`Self::poll_response`] is ready.
+    pub fn current_as_of(&mut self, metadata: &MetadataHandle, now: P) -> Option<P> {
+        if metadata.is_up_to_date() {
             self.request = None;
-            return true;
+            return Some(now);
         }
-        if self.request.is_none() {
-            self.is_repeated = is_answered;
-            let handle = Arc::clone(self.request.insert(ConnectionHandle::new(ConnectionId(0))));
-            metadata.send(MetadataInput::CatchUp(ReplyTo { handle, token: Token(0) }));
+        let answered = self.take_answered();
+        if answered.is_none() {
+            self.request(metadata, now);
         }
-        false
+        answered
     }
 
     /// Ready when the pending request has been answered.
     pub fn poll_response(&self, context: &mut Context<'_>) -> Poll<()> {
-        self.request.as_ref().map_or(Poll::Pending, |handle| handle.mailbox.poll_ready(context))
+        self.request.as_ref().map_or(Poll::Pending, |(handle, _)| handle.mailbox.poll_ready(context))
     }
 
-    /// Waits until the metadata is current. It is cancellation safe.
-    pub async fn wait(&mut self, metadata: &MetadataHandle) {
-        while !self.is_current(metadata) {
+    /// Waits for a result of [`Self::current_as_of`]. It is cancellation safe.
+    pub async fn wait(&mut self, metadata: &MetadataHandle, now: P) -> P {
+        loop {
+            if let Some(position) = self.current_as_of(metadata, now) {
+                return position;
+            }
             poll_fn(|context| self.poll_response(context)).await;
         }
+    }
+
+    /// Removes the pending request if it has been answered, and returns its position.
+    pub(crate) fn take_answered(&mut self) -> Option<P> {
+        self.request.take_if(|(handle, _)| !handle.mailbox.is_empty()).map(|(_, position)| position)
+    }
+
+    /// Requests the lease, unless a request is pending.
+    fn request(&mut self, metadata: &MetadataHandle, now: P) {
+        if self.request.is_none() {
+            let handle = ConnectionHandle::new(ConnectionId(0));
+            self.request = Some((Arc::clone(&handle), now));
+            metadata.send(MetadataInput::CatchUp(ReplyTo { handle, token: Token(0) }));
+        }
+    }
+}
+
+impl LeaseCheck {
+    /// Whether this node holds a valid lease. After `false`, the shards are woken when the next lease arrives.
+    pub(crate) fn is_current(&mut self, metadata: &MetadataHandle) -> bool {
+        if metadata.is_up_to_date() {
+            self.request = None;
+            return true;
+        }
+        self.take_answered();
+        self.request(metadata, ());
+        false
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    /// Answers the only pending request, and does not extend the lease.
+    fn grant_expired_lease(handle: &MetadataHandle) {
+        let mut inputs = Vec::new();
+        handle.mailbox().take(&mut inputs);
+        assert_eq!(inputs.len(), 1);
+        let Some(MetadataInput::CatchUp(reply_to)) = inputs.pop() else { panic!("the input is not a lease request") };
+        reply_to.answer(Ok(metadata::Applied::Unchanged));
+    }
+
+    #[test]
+    fn expired_leases_never_prove_that_the_metadata_is_current() {
+        let (handle, mut check) = (MetadataHandle::new(tokio::time::Instant::now()), LeaseCheck::<()>::default());
+        for _ in 0..4 {
+            assert!(!check.is_current(&handle));
+            grant_expired_lease(&handle);
+        }
+        handle.set_up_to_date_until(Duration::MAX);
+        assert!(check.is_current(&handle));
+    }
+
+    #[test]
+    fn an_expired_lease_covers_only_the_position_of_its_request() {
+        let (handle, mut check) = (MetadataHandle::new(tokio::time::Instant::now()), LeaseCheck::<u64>::default());
+        assert_eq!(check.current_as_of(&handle, 1), None);
+        assert_eq!(check.current_as_of(&handle, 2), None);
+        grant_expired_lease(&handle);
+        assert_eq!(check.current_as_of(&handle, 3), Some(1));
+        assert_eq!(check.current_as_of(&handle, 4), None);
+        handle.set_up_to_date_until(Duration::MAX);
+        assert_eq!(check.current_as_of(&handle, 5), Some(5));
     }
 }

@@ -36,13 +36,15 @@ pub(crate) struct SettingsGate {
     undeclared: Vec<QueueId>,
     /// The result of this turn's check of the lease.
     is_current: Option<bool>,
+    /// The node has not received a lease since it became the leader of the shard.
+    awaits_first_lease: bool,
     lease: LeaseCheck,
 }
 
 impl SettingsGate {
     /// A gate that is closed until the node has had the lease once. A new leader could otherwise miss a pause or a group policy.
     pub(crate) fn for_new_leader(undeclared: Vec<QueueId>) -> Self {
-        Self { is_current: Some(false), undeclared, ..Self::default() }
+        Self { is_current: Some(false), awaits_first_lease: true, undeclared, ..Self::default() }
     }
 
     /// Records that a queue has these settings.
@@ -68,7 +70,11 @@ impl SettingsGate {
 
     /// Applies the policies that have changed, and checks the lease if the turn is already known to need it.
     pub(crate) fn begin_turn(&mut self, source: &impl SettingsSource, shard: &mut Shard) {
-        let was_closed = self.is_current.take() == Some(false);
+        let mut was_closed = self.is_current.take() == Some(false);
+        // Even an expired lease covers the changes before the election. A turn that can remove messages still needs a valid one.
+        if self.awaits_first_lease && self.lease.take_answered().is_some() {
+            (self.awaits_first_lease, was_closed) = (false, false);
+        }
         self.apply_changes(source, shard);
         if was_closed || self.is_always_required {
             self.require(source, shard);
@@ -92,6 +98,7 @@ impl SettingsGate {
         if self.is_current.is_none() {
             // The lease covers the changes that were applied before it was checked.
             self.is_current = Some(source.has_metadata_lease(&mut self.lease));
+            self.awaits_first_lease &= self.is_closed();
             self.apply_changes(source, shard);
         }
         !self.is_closed()

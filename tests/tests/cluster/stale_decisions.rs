@@ -226,6 +226,17 @@ fn the_api_of_a_node_without_a_majority_does_not_call_a_queue_missing() {
 }
 
 #[test]
+fn the_api_of_a_node_with_outdated_metadata_authorizes_no_administrator() {
+    let mut cluster = Cluster::start_with(WITH_API);
+    let http = Http::of(cluster.node(0));
+    eventually("a node with a majority authorizes", || http.ask("GET", "/api/users", "").status == 200);
+    (1..3).for_each(|other| cluster.kill(other));
+    eventually("the lease expires", || http.ask("GET", "/api/queues/%2F/unknown", "").status == 503);
+    let answer = http.ask("PUT", "/api/users/new", r#"{"password":"p","tags":"administrator"}"#);
+    assert!(answer.status == 503 && answer.body.contains("cannot authorize"), "{answer:?}");
+}
+
+#[test]
 fn a_command_that_timed_out_on_a_paused_node_is_not_carried_out() {
     let node = Node::start();
     let mut c = declare_on(&node, "orders");

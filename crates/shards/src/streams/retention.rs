@@ -28,13 +28,16 @@ pub async fn keep_streams(context: Arc<ShardContext>) {
         }
         let mut bounded: Vec<_> = streams.into_iter().filter(is_bounded).collect();
         // Not even a full disk justifies deleting messages under a limit that may have been raised.
-        if !bounded.is_empty() && !knows_policies(&context, &mut lease).await {
-            bounded.clear();
+        let as_of_ms = if bounded.is_empty() { None } else { policies_as_of_ms(&context, &mut lease).await };
+        // An expired lease does not cover the later publishes that may have exceeded a size limit.
+        if as_of_ms.is_some() && !context.metadata().is_up_to_date() {
+            bounded.retain(|stream| stream.settings().max_bytes.is_none());
         }
         let context = Arc::clone(&context);
         blocking(move || {
             for stream in bounded {
-                match stream.retain(clock::now_ms()) {
+                let Some(as_of_ms) = as_of_ms else { break };
+                match stream.retain(as_of_ms) {
                     Ok(0) => {}
                     Ok(segments) => tracing::debug!(?stream, segments, "stream retention deleted the oldest segments"),
                     Err(error) => {
@@ -52,10 +55,12 @@ pub async fn keep_streams(context: Arc<ShardContext>) {
     }
 }
 
-/// Whether the retention limits that this node knows are current.
-async fn knows_policies(context: &ShardContext, lease: &mut LeaseCheck) -> bool {
-    context.directory().knows_metadata()
-        && tokio::time::timeout(RETENTION_INTERVAL, lease.wait(context.metadata())).await.is_ok()
+/// The cluster time as of which this node's retention limits are known to be current.
+async fn policies_as_of_ms(context: &ShardContext, lease: &mut LeaseCheck<u64>) -> Option<u64> {
+    if !context.directory().knows_metadata() {
+        return None;
+    }
+    tokio::time::timeout(RETENTION_INTERVAL, lease.wait(context.metadata(), clock::now_ms())).await.ok()
 }
 
 fn write_unwritten(context: &ShardContext) {
