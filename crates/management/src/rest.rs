@@ -76,7 +76,7 @@ pub(crate) async fn respond(
     } else if let Some(verb) = resource.verb(&method) {
         let accept = request.headers().get(header::ACCEPT).cloned();
         let slot = request.extensions().get::<Arc<Slot>>().cloned();
-        let is_required = needs_current_permissions(resource, verb);
+        let is_required = needs_current_permissions(&site, resource, verb);
         let is_current = if is_required {
             await_current_metadata(&site).await
         } else {
@@ -116,10 +116,13 @@ pub(crate) async fn respond(
     response
 }
 
-/// Whether a request changes state, reads messages or needs an administrator. Other reads serve to diagnose a node without a majority.
-fn needs_current_permissions(resource: &Resource, verb: &Verb) -> bool {
+/// Whether a request changes state, reads messages or needs an administrator. Other reads serve to diagnose a lagging node. Without a
+/// majority, so do an administrator's: an operator exports the definitions before a recovery.
+fn needs_current_permissions(site: &Site, resource: &Resource, verb: &Verb) -> bool {
     let reads_messages = resource.path.split('/').any(|segment| segment == "messages");
-    verb.role != Role::Public && (verb.method != Method::GET || verb.role == Role::Administrator || reads_messages)
+    let has_quorum = || site.administration.node().membership().has_quorum(durable::METADATA);
+    verb.role != Role::Public
+        && (verb.method != Method::GET || reads_messages || verb.role == Role::Administrator && has_quorum())
 }
 
 /// Waits until the node has every metadata change that completed before this call. Returns `false` after a timeout.

@@ -59,7 +59,7 @@ fn a_node_without_a_majority_is_not_ready_and_reports_unknown_numbers() {
     let overview = http.get("/api/overview");
     assert_eq!(overview["cluster"], json!({"serving_node": "a", "has_quorum": false, "nodes": 3, "running_nodes": 1}));
     assert_eq!(overview["queue_totals"]["unavailable_queues"], 1);
-    let (queue, vhost) = (http.get("/api/queues/%2F/q"), http.get("/api/vhosts")[0].clone());
+    let (queue, vhost) = (http.get("/api/queues/%2F/q"), http.get("/api/vhosts/%2F"));
     for (object, field) in [
         (&overview["queue_totals"], "messages"),
         (&overview["object_totals"], "consumers"),

@@ -226,7 +226,7 @@ fn the_api_of_a_node_without_a_majority_does_not_call_a_queue_missing() {
 }
 
 #[test]
-fn the_api_of_a_node_with_outdated_metadata_authorizes_no_administrator() {
+fn the_api_of_a_node_with_outdated_metadata_authorizes_no_change() {
     let mut cluster = Cluster::start_with(WITH_API);
     let http = Http::of(cluster.node(0));
     eventually("a node with a majority authorizes", || http.ask("GET", "/api/users", "").status == 200);
@@ -234,6 +234,7 @@ fn the_api_of_a_node_with_outdated_metadata_authorizes_no_administrator() {
     eventually("the lease expires", || http.ask("GET", "/api/queues/%2F/unknown", "").status == 503);
     let answer = http.ask("PUT", "/api/users/new", r#"{"password":"p","tags":"administrator"}"#);
     assert!(answer.status == 503 && answer.body.contains("cannot authorize"), "{answer:?}");
+    eventually("the definitions can be exported", || http.ask("GET", "/api/definitions", "").status == 200);
 }
 
 #[test]
