@@ -62,6 +62,13 @@ pub fn run(seed: u64) -> Story {
 pub fn run_with_moves(seed: u64) -> Story {
     let mut world = World::with_moves(seed);
     survive_faults(&mut world, RECOVERY_WITH_MOVES);
+    if world.moves_mut().needs_rebalance {
+        // The operator requests a new plan after an outage, as the manual says.
+        world.moves_mut().planned_for.clear();
+        let is_rebalanced =
+            |world: &World| world.moves.as_ref().is_some_and(|it| !it.needs_rebalance) && is_well(world);
+        assert!(world.run(world.now + RECOVERY_WITH_MOVES, is_rebalanced), "not rebalanced: {}", describe(&world));
+    }
     let placement = |world: &mut World| {
         let moves = world.moves_mut();
         (moves.metadata.clone(), moves.checker.configurations())

@@ -99,6 +99,8 @@ pub(crate) struct Moves {
     pub(crate) crashes: BTreeSet<MoveStep>,
     /// The eligible nodes of the last plan. Other ones cause a new plan.
     pub(crate) planned_for: Vec<MemberId>,
+    /// A host was down when the targets were last chosen, so they may avoid it.
+    pub(crate) needs_rebalance: bool,
     standby: Option<usize>,
     pub(crate) shrunk: Option<usize>,
     /// Each host's copy of the metadata, and the time before which it receives no update.
@@ -168,6 +170,9 @@ impl World {
             is_plan_outdated: eligible != moves.planned_for,
         };
         if let Some(records) = planner.next_records() {
+            if planner.is_plan_outdated {
+                moves.needs_rebalance = hosts.iter().any(|host| host.process.is_none());
+            }
             (moves.metadata.rules.shards, moves.planned_for) = (records, eligible);
         }
     }
