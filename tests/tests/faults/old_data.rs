@@ -659,7 +659,7 @@ fn the_record_of_a_clock_lead_is_read() {
 #[test]
 fn a_node_that_has_missed_recorded_elections_catches_up() {
     let cluster = Cluster::start_as("", |number, setup| {
-        unpack("term-starts", NAMES[number], setup.data_dir.as_ref().expect("each has its own"));
+        unpack("previous-terms", NAMES[number], setup.data_dir.as_ref().expect("each has its own"));
     });
     cluster.is_whole();
     Wire::open(cluster.node(2)).has_ready("q", 5);
