@@ -134,10 +134,18 @@ pub struct Missing {
 
 /// Changes the locations in `queues`, which are sorted by ID, to this node's. Missing messages become removed ones. The result
 /// is therefore valid only if the log removes all of them after the snapshot.
-pub fn localize(queues: &mut [SavedQueue], local: &Shard, reader: &Reader, fetched: &Fetched) -> Missing {
+///
+/// If `trusts_removals`, the log also removes the live messages that `local` has already removed. Otherwise they are missing.
+pub fn localize(
+    queues: &mut [SavedQueue],
+    local: &Shard,
+    reader: &Reader,
+    fetched: &Fetched,
+    trusts_removals: bool,
+) -> Missing {
     let mut missing = Missing::default();
     for saved in queues {
-        localize_queue(saved, local, |chunk| has_file(reader, chunk), fetched, &mut missing);
+        localize_queue(saved, local, |chunk| has_file(reader, chunk), fetched, trusts_removals, &mut missing);
     }
     missing
 }
@@ -171,18 +179,25 @@ fn localize_queue(
     local: &Shard,
     has_file: impl Fn(&Chunk) -> bool,
     fetched: &Fetched,
+    trusts_removals: bool,
     missing: &mut Missing,
 ) {
     let queue = saved.id;
     let span_of = |chunk: &Chunk| Span { queue, first: chunk.first, end: chunk.end() };
     let live = live_spans(saved);
 
-    // A local chunk is kept whole. If it lacks a live message, this replica already knows of its later removal.
+    // A local chunk is kept or fetched as a whole.
     let (mut chunks, mut present) = (Vec::new(), Vec::new());
     let own = local.logged_queue(queue).into_iter().flat_map(|machine| stored_from(queue, machine, 0));
     for stored in own.filter(|stored| has_file(&stored.chunk)) {
         let before = present.len();
         present.extend(stored.live.iter().flat_map(|span| span.within(&live)));
+        if !trusts_removals {
+            let expected: Vec<Span> = span_of(&stored.chunk).within(&live).collect();
+            if Span::count(&present[before..]) < Span::count(&expected) {
+                present.truncate(before);
+            }
+        }
         chunks.extend((present.len() > before).then_some(stored.chunk));
     }
 
@@ -259,7 +274,7 @@ mod tests {
         let fetched = Fetched::of(vec![(span(15, 26), SegmentNumber(7)), (span(24, 36), SegmentNumber(8))]);
         let mut saved = snapshot::decode(&snapshot::encode(&remote, 1)).unwrap().1.remove(0);
         let mut missing = Missing::default();
-        localize_queue(&mut saved, &local, |_| true, &fetched, &mut missing);
+        localize_queue(&mut saved, &local, |_| true, &fetched, true, &mut missing);
         assert_eq!((missing.spans, missing.bytes), (vec![span(36, 50)], 1400));
 
         let machine = saved.into_machine(follower_settings());
@@ -295,10 +310,20 @@ mod tests {
     }
 
     #[test]
+    fn a_chunk_with_an_untrusted_removal_is_fetched_again() {
+        for (trusts_removals, first_missing) in [(true, 20), (false, 10)] {
+            let mut saved = snapshot::decode(&snapshot::encode(&shard(9, 3, 0..2), 1)).unwrap().1.remove(0);
+            let (local, mut missing) = (shard(1, 2, [0, 15]), Missing::default());
+            localize_queue(&mut saved, &local, |_| true, &Fetched::default(), trusts_removals, &mut missing);
+            assert_eq!(missing.spans, [span(first_missing, 30)]);
+        }
+    }
+
+    #[test]
     fn messages_in_a_missing_local_file_are_missing() {
         let mut saved = snapshot::decode(&snapshot::encode(&shard(9, 3, []), 1)).unwrap().1.remove(0);
         let mut missing = Missing::default();
-        localize_queue(&mut saved, &shard(1, 2, []), |chunk| chunk.first > 0, &Fetched::default(), &mut missing);
+        localize_queue(&mut saved, &shard(1, 2, []), |chunk| chunk.first > 0, &Fetched::default(), true, &mut missing);
         assert_eq!(missing.spans, [span(0, 10), span(20, 30)]);
     }
 }

@@ -19,6 +19,7 @@ use storage::{FileSystem, StorageError};
 use stream::State;
 use topology::ShardId;
 
+use crate::catch_up::deletions::EarlyDeletions;
 use crate::streams::appends;
 use crate::streams::states::{StreamStates, prepend_states, split_states, states_of, streams_of};
 
@@ -37,6 +38,8 @@ pub struct Restored {
     pub lost: Lost,
     /// The streams that may have staged chunks from an interrupted catch-up.
     pub(crate) staged: Vec<QueueId>,
+    /// The snapshots for which an interrupted catch-up has deleted data.
+    pub(crate) deletions: EarlyDeletions,
 }
 
 /// The path of a shard's snapshot.
@@ -68,6 +71,8 @@ pub(crate) fn remove_checkpoint(store: &Store, shard_id: ShardId) -> io::Result<
 /// Deletes the snapshots of a closed replica, and releases the segments that no queue has counted.
 pub(crate) fn delete(store: &Store, shard_id: ShardId) -> Result<(), StorageError> {
     store.segments().release_uncounted(shard_group(shard_id));
+    let (fs, dir) = (&**store.fs(), store.dir());
+    EarlyDeletions::load(fs, dir, shard_id)?.remove_up_to(fs, dir, shard_id, u64::MAX);
     let files = [path, incoming_path, checkpoint_path].map(|path| path(store.dir(), shard_id));
     // An interrupted write leaves a temporary file.
     let mut files = files.into_iter().flat_map(|file| [file.with_extension("new"), file]);
@@ -139,6 +144,8 @@ pub fn checkpoint_streams(fs: &dyn FileSystem, from: &Path, to: &Path, shard_id:
     if positions.is_empty() {
         return Ok(());
     }
+    // The reused streams still lack what an incomplete catch-up has deleted.
+    EarlyDeletions::load(fs, from, shard_id)?.copy_to(fs, to, shard_id)?;
     let bytes = prepend_states(&positions.into_iter().collect(), Vec::new());
     snapshot::store_at(fs, to, &checkpoint_path(to, shard_id), &bytes)
 }
@@ -255,6 +262,13 @@ fn restore(
         let ended = streams.extract_if(.., |(queue, _)| shard.queue(*queue).is_none());
         ended.for_each(|(queue, _)| store.streams().delete(queue.0));
     }
+    let (fs, dir) = (&**store.fs(), store.dir());
+    restored.deletions = EarlyDeletions::load(fs, dir, shard_id)?;
+    if is_replicated && restored.deletions.has_any_up_to(stored) {
+        // The node stopped during the installation of a snapshot. The repair asks the other replicas where the streams start.
+        repair_stream_starts(store, restored.streams.iter().map(|(id, _)| (*id, 0)))?;
+    }
+    restored.deletions.remove_up_to(fs, dir, shard_id, if is_replicated { stored } else { u64::MAX });
     if is_replicated {
         // Its other segments stay until it is clear that no catch-up needs them.
         durable::retain(store, &restored.shard);
@@ -262,6 +276,16 @@ fn restore(
         account(store, group, &restored.shard);
     }
     Ok(restored)
+}
+
+/// Requests the repair of each stream that starts after the given offset. A restart repeats the request.
+pub(crate) fn repair_stream_starts(
+    store: &Store,
+    first_offsets: impl IntoIterator<Item = (QueueId, u64)>,
+) -> Result<(), StorageError> {
+    let streams = store.streams();
+    let lacks_start = |(id, first): &(QueueId, u64)| streams.find(id.0).is_some_and(|it| it.repair_start_from(*first));
+    streams.sync(first_offsets.into_iter().filter(lacks_start).map(|(id, _)| id.0))
 }
 
 /// Restores the streams of a shard. Returns those that keep the staged chunks of an interrupted catch-up.

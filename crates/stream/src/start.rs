@@ -90,6 +90,24 @@ impl Stream {
         }
     }
 
+    /// Registers the offsets from `offset` to the start of the stream as a [lost start](Self::has_lost_start), and requests its repair.
+    /// Returns `false` if there are none. A catch-up's staged chunks of this stream must be committed first.
+    #[must_use]
+    pub fn repair_start_from(&self, offset: u64) -> bool {
+        let (staged, _writer) = (self.staged.lock(), self.writer.lock());
+        let mut view = self.view.lock();
+        if staged.is_some() || view.is_deleted || offset >= view.first_offset() {
+            return false;
+        }
+        let mut lost = Segment::new(Name { generation: view.generation, first_offset: offset }, 0);
+        lost.is_sealed = true;
+        view.segments.push_front(lost);
+        drop(view);
+        self.record_start(None);
+        self.repairs.report(self.id, offset);
+        true
+    }
+
     /// Whether the oldest segment starts at `offset`, and both of its files are missing.
     #[must_use]
     pub fn has_lost_start(&self, offset: u64) -> bool {

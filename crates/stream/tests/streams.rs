@@ -849,3 +849,21 @@ fn a_catch_up_continues_after_expired_segments_are_deleted() {
         assert!(offsets.iter().copied().eq(offsets[0]..1200));
     }
 }
+
+#[test]
+fn a_start_that_a_catch_up_has_deleted_is_repaired() {
+    let source = replica(&SimFs::new(2), 2000).of(7);
+    for first in [300, 600] {
+        let streams = replica(&SimFs::new(1), 2000);
+        let stream = streams.of(7);
+        assert!(!stream.repair_start_from(0));
+        stream.expire_before(first);
+        assert!(stream.repair_start_from(0) && stream.has_lost_start(0));
+        let mut defect = stream.find_defect(0).expect("the disk works").expect("the start is missing");
+        let chunks = |offset| source.intact_chunks(offset).expect("the disk works");
+        while let stream::Patched::UpTo(rest) = stream.patch(defect, &chunks(defect.offset)).expect("the disk works") {
+            defect = rest;
+        }
+        assert!(from(&stream, OffsetSpec::First).into_iter().eq(0..600));
+    }
+}

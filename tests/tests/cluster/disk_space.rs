@@ -12,7 +12,8 @@ use warrenmq_tests::methods::{ack, consume, exchange_declare, publish, qos, queu
 use warrenmq_tests::wire::Next;
 use warrenmq_tests::{Node, Setup, Wire, With, eventually};
 
-use crate::catch_up_and_repair::{CONFIG, await_compaction, body, declare, scrub};
+use crate::catch_up_and_repair::{CONFIG, await_compaction, body, declare, files, scrub};
+use crate::one_history::last_words;
 
 const TINY_LOG: &str = "message_log.file_size = 1MiB\nmessage_log.direct_io = false\ndisk_free_limit.absolute = 1MB\n\
                         max_message_size = 33554432\n";
@@ -169,6 +170,45 @@ fn catches_up_on_a_small_disk(name: &str, replace: impl FnOnce(&Cluster)) {
     cluster.start_missing();
     cluster.is_whole();
     assert!(scrub(cluster.node(2)).contains("Corruption repaired: 0. Not repaired: 0"));
+}
+
+#[test]
+fn early_deletions_stop_a_node_only_if_the_history_lacks_them() {
+    let mut cluster = Cluster::start_with(&format!("{CONFIG}catch_up.max_rate = 1MB\n"));
+    declare(cluster.node(0));
+    let policy = r#"{"stream-max-segment-size-bytes": 500000, "max-length-bytes": 4000000}"#;
+    cluster.node(0).ctl_ok(&["set_policy", "segments", "^stream$", policy]);
+    fill_one(cluster.node(0), "stream", 0..10, body);
+    cluster.is_whole();
+    let (dir, streams) = (cluster.node(2).data_dir(), [0, 1].map(|it| cluster.node(it).data_dir().join("streams")));
+    let oldest = streams.map(|dir| files(&dir, ".segment").remove(0));
+    cluster.stop(2);
+    fill_one(cluster.node(0), "stream", 0..35, |number| body(number).repeat(10));
+    (0..2).for_each(|number| await_compaction(cluster.node(number)));
+    eventually("retention deletes the oldest segment", || oldest.iter().all(|file| !file.exists()));
+
+    let marker = || files(&dir, "").into_iter().find(|file| file.to_string_lossy().contains(".deleted-"));
+    let mut found = None;
+    cluster.begin_to_start(2);
+    eventually("the catch-up records its deletion", || {
+        found = marker();
+        found.is_some()
+    });
+    cluster.start_one(2);
+    cluster.kill(2);
+    cluster.start_missing();
+    cluster.is_whole();
+    eventually("the record is removed", || marker().is_none());
+
+    // The next committed entry has a later term than this position, as after a restore of the other nodes.
+    cluster.stop(2);
+    let abandoned = found.expect("the marker was found").with_extension("deleted-1000000-1");
+    std::fs::write(abandoned, "").expect("the directory is writable");
+    fill_one(cluster.node(0), "stream", 0..1, |number| number.to_string());
+    for _ in 0..2 {
+        let said = last_words(cluster.setup(2));
+        assert!(said.contains("an incomplete catch-up has deleted messages"), "{said}");
+    }
 }
 
 #[test]

@@ -30,7 +30,7 @@ fn await_complete(node: &Node, members: usize) {
 }
 
 /// Starts a node that must stop by itself, before or after it reports that it is ready. Returns what it wrote.
-fn last_words(setup: &Setup) -> String {
+pub(crate) fn last_words(setup: &Setup) -> String {
     match Node::try_start(setup.clone()) {
         Ok(mut node) => {
             assert_eq!(node.wait().code(), Some(1), "{}", node.log());

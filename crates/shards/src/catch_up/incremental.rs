@@ -307,7 +307,7 @@ impl CatchUp {
     async fn fetch_messages(&mut self, mut spans: Remaining) -> Result<(), StorageError> {
         let context = Arc::clone(&self.context);
         while !spans.is_empty() && self.may_store() {
-            if !self.space.make_room(self.buffered_bytes as u64).await {
+            if !self.space.make_room(self.buffered_bytes as u64).await? {
                 continue;
             }
             let permit = context.integrity().catch_up_requests.acquire().await;
@@ -337,7 +337,7 @@ impl CatchUp {
             if offset >= end {
                 break;
             }
-            if !self.space.make_room(self.buffered_bytes as u64).await {
+            if !self.space.make_room(self.buffered_bytes as u64).await? {
                 continue;
             }
             let permit = context.integrity().catch_up_requests.acquire().await;
@@ -348,6 +348,10 @@ impl CatchUp {
             drop(permit);
             if !self.may_store() {
                 break;
+            }
+            if matches!(supply, Supply::Expired(_)) && !self.record_deletion().await? {
+                self.wait_for_source().await?;
+                continue;
             }
             let stream = context.store().streams().of(id.0);
             let staging_context = Arc::clone(&context);
@@ -360,6 +364,19 @@ impl CatchUp {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether the data that the snapshot no longer has may be deleted.
+    async fn record_deletion(&self) -> Result<bool, StorageError> {
+        let (follower, snapshot) = (self.follower.upgrade(), self.snapshot);
+        blocking(move || {
+            let mut recorded = Ok(false);
+            if let Some(follower) = follower {
+                follower.between_turns(&mut |it, state| recorded = it.record_deletion(snapshot, state));
+            }
+            recorded
+        })
+        .await
     }
 
     async fn count(&mut self, bytes: u64) {
@@ -490,7 +507,9 @@ impl Transfers {
             return Ok(Step::Wait);
         }
         let mut queues = manifest.queues.clone();
-        let missing = catch_up::localize(&mut queues, &state.queues, &state.reader, fetched);
+        // After a restore of the other nodes, the snapshot can have data that an earlier catch-up has deleted.
+        let trusts_removals = self.deletions.are_included_in(snapshot, state.applied);
+        let missing = catch_up::localize(&mut queues, &state.queues, &state.reader, fetched, trusts_removals);
         let spans = Span::subtract(&missing.spans, absent);
         let behind = |(id, stream_state): &(QueueId, State)| {
             let messages = stream_state.next_offset.saturating_sub(staged_end(&state.context, *id));
@@ -516,6 +535,8 @@ impl Transfers {
             shard.restore(queue.id, queue.into_machine(follower_settings()));
         }
         let restored = Restored { shard, runs: manifest.runs.clone(), streams: states, ..Restored::default() };
-        Ok(if self.complete_catch_up(snapshot, restored, state)? { Step::Done } else { Step::Wait })
+        let unverified = manifest.streams.iter().filter(|_| !trusts_removals);
+        let first_offsets = unverified.map(|(id, _)| (*id, manifest.first_offset(*id))).collect();
+        Ok(if self.complete_catch_up(snapshot, restored, first_offsets, state)? { Step::Done } else { Step::Wait })
     }
 }

@@ -3,6 +3,7 @@
 //! The leader sends a manifest, and the follower fetches what it lacks (`incremental.rs`). While a node of an earlier release is
 //! connected, the leader sends a full transfer with all messages instead (`legacy/`).
 
+pub(crate) mod deletions;
 mod incremental;
 mod legacy;
 mod manifest;
@@ -22,6 +23,7 @@ use runtime::{abort_on_panic, background};
 use storage::{Entry, GroupId, Index, Log, Operation, Placed, StorageError, Submission, Term, Ticket};
 use tokio::sync::watch;
 
+use self::deletions::EarlyDeletions;
 use self::incremental::CatchUp;
 use self::legacy::streams::{IncomingStreams, OutgoingStreams};
 use self::legacy::{Incoming, Outgoing};
@@ -61,6 +63,8 @@ pub(crate) struct Transfers {
     task: Arc<tokio::sync::Mutex<()>>,
     /// `None` if no data of an earlier catch-up can be left.
     leftovers: Option<Leftovers>,
+    /// The snapshots for which a catch-up has deleted data, until the replica's stored state includes them.
+    deletions: EarlyDeletions,
     /// The ticket of the last submission to the log for a full transfer.
     last_ticket: u64,
     /// The last entry of the group that holds the messages of full transfers.
@@ -91,6 +95,8 @@ struct Arrived {
     restored: Restored,
     /// The stream segments of a full transfer.
     streams: Option<IncomingStreams>,
+    /// The leader's first offset of each stream, if a catch-up of another history may have deleted it here.
+    first_offsets: Vec<(QueueId, u64)>,
 }
 
 /// Uncounted segments, and the staged chunks of these streams.
@@ -102,7 +108,13 @@ struct Leftovers {
 
 impl Transfers {
     /// For a replica that starts. `staged` are the streams with chunks from an interrupted catch-up.
-    pub(crate) fn new(log: &Log, group: GroupId, staged: Vec<QueueId>, follower: Weak<dyn Follower>) -> Self {
+    pub(crate) fn new(
+        log: &Log,
+        group: GroupId,
+        staged: Vec<QueueId>,
+        deletions: EarlyDeletions,
+        follower: Weak<dyn Follower>,
+    ) -> Self {
         let last_index = log.status(incoming_group(group)).map_or(Index(0), |status| status.last);
         let leftovers = Some(Leftovers { streams: staged.into_iter().collect(), unused_since: None });
         Self {
@@ -115,6 +127,7 @@ impl Transfers {
             arrived: None,
             task: Arc::default(),
             leftovers,
+            deletions,
             last_ticket: 0,
             last_index,
         }
@@ -146,6 +159,62 @@ impl Transfers {
 
     pub(crate) fn is_fetching(&self, snapshot: SnapshotId) -> bool {
         matches!(self.receiving, Some(Receiving::Fetching(current, ..)) if current == snapshot)
+    }
+
+    /// Whether a catch-up has deleted data that is live at the applied index.
+    pub(crate) fn has_deleted_live_data(&self, state: &ReplicaState) -> bool {
+        self.deletions.has_any_after(state.applied)
+    }
+
+    /// Permits the deletion of data that `snapshot` no longer has. Returns `false` if that snapshot is no longer wanted. Blocks.
+    fn record_deletion(&mut self, snapshot: SnapshotId, state: &ReplicaState) -> Result<bool, StorageError> {
+        if !self.is_fetching(snapshot) {
+            return Ok(false);
+        }
+        let store = state.context.store();
+        loop {
+            match self.deletions.record(&**store.fs(), store.dir(), state.id, snapshot) {
+                Err(error) if error.is_full() && store.log().give_up_reserve()? => {}
+                recorded => return recorded.map(|()| true),
+            }
+        }
+    }
+
+    /// The replica's stored state includes the early deletions up to this index.
+    pub(crate) fn forget_deletions(&mut self, up_to: u64, state: &ReplicaState) {
+        let store = state.context.store();
+        self.deletions.remove_up_to(&**store.fs(), store.dir(), state.id, up_to);
+    }
+
+    /// Whether the committed entries up to an index may be applied. Stops the node if their history lacks an early deletion.
+    #[inline]
+    pub(crate) fn may_apply(&mut self, up_to: Index, state: &mut ReplicaState) -> bool {
+        !self.has_deleted_live_data(state) || self.verify_deletions(up_to, state)
+    }
+
+    #[cold]
+    fn verify_deletions(&mut self, up_to: Index, state: &mut ReplicaState) -> bool {
+        let term_at = |index| state.reader.log().term(state.group.id(), index);
+        let Some(index) = self.deletions.find_conflict(state.applied, up_to, term_at) else {
+            if !self.deletions.has_any_after(up_to.0) {
+                // The records stay until that snapshot is stored, because a crash can lose the commit index.
+                state.request_snapshot();
+            }
+            return true;
+        };
+        let me = state.context.peers().me();
+        // After a forced recovery, the operator has chosen this replica, and no other one has the data.
+        if state.group.view().is_some_and(|view| view.configuration.members() == [me]) {
+            self.forget_deletions(u64::MAX, state);
+            return true;
+        }
+        state.context.failure().give_up(&format!(
+            "the replica of shard {} diverges from the cluster's: an incomplete catch-up has deleted messages that were removed up to \
+             entry {index}, but other nodes were restored from older copies and still have them. The remaining data is kept. Start \
+             this node with an empty data directory",
+            state.id
+        ));
+        false
     }
 
     pub(crate) fn handle_event(&mut self, event: GroupEvent, state: &ReplicaState) {
@@ -317,6 +386,7 @@ impl Transfers {
         &mut self,
         snapshot: SnapshotId,
         restored: Restored,
+        first_offsets: Vec<(QueueId, u64)>,
         state: &ReplicaState,
     ) -> Result<bool, StorageError> {
         let Some(Receiving::Fetching(_, received, _)) = self.receiving else { return Ok(false) };
@@ -331,7 +401,7 @@ impl Transfers {
         });
         if is_handed_over == Some(true) {
             self.receiving = None;
-            self.arrived = Some(Arrived { snapshot, restored, streams: None });
+            self.arrived = Some(Arrived { snapshot, restored, streams: None, first_offsets });
         }
         Ok(is_handed_over == Some(true))
     }
@@ -416,7 +486,7 @@ impl Transfers {
         if let Err(error) = self.store_incoming(snapshot, &restored, state) {
             return Self::report_store_failure(snapshot, &error, state);
         }
-        self.arrived = Some(Arrived { snapshot, restored, streams: Some(streams) });
+        self.arrived = Some(Arrived { snapshot, restored, streams: Some(streams), first_offsets: Vec::new() });
         self.report_stored(Some(snapshot), received, state);
     }
 
@@ -439,7 +509,7 @@ impl Transfers {
     /// The log now starts after the received snapshot, which becomes the replica's state. The replica must not lead.
     pub(crate) fn install(&mut self, index: Index, state: &mut ReplicaState) {
         let arrived = self.arrived.take_if(|arrived| arrived.snapshot.index == index);
-        let Arrived { restored: Restored { shard, runs, streams: states, .. }, streams, .. } =
+        let Arrived { restored: Restored { shard, runs, streams: states, .. }, streams, first_offsets, .. } =
             arrived.expect("an installed snapshot is stored locally");
         tracing::info!(group = %state.group.id(), %index, queues = shard.len(), "installed a snapshot; the replica is in sync");
         let store = Arc::clone(state.context.store());
@@ -454,6 +524,10 @@ impl Transfers {
         };
         if let Err(error) = installed {
             state.context.failure().give_up(&format!("cannot read the streams received from another node: {error}"));
+        }
+        match replica_snapshot::repair_stream_starts(&store, first_offsets) {
+            Ok(()) => self.forget_deletions(u64::MAX, state),
+            Err(error) => state.context.failure().give_up(&error),
         }
         let taken = replica_snapshot::install_incoming(&**store.fs(), store.dir(), state.id);
         if let Err(error) = taken.and_then(|()| remove_checkpoint(&store, state.id)) {

@@ -2,6 +2,7 @@
 //!
 //! The manifest shows which local messages have been consumed, expired or deleted since. The replica deletes those before
 //! the catch-up ends, but only if it needs the space: an operator can still recover them if the other nodes are lost.
+//! `deletions.rs` detects a restore that undoes those removals.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -9,6 +10,7 @@ use std::time::Duration;
 
 use cluster::SnapshotId;
 use durable::catch_up;
+use storage::StorageError;
 use tokio::time::Instant;
 use topology::ShardId;
 
@@ -62,14 +64,14 @@ impl DiskSpace {
 
     /// Returns whether the next request may be sent. Otherwise it has waited briefly, because the response would set the disk alarm.
     /// `buffered_bytes` are fetched, but not written yet.
-    pub(crate) async fn make_room(&mut self, buffered_bytes: u64) -> bool {
+    pub(crate) async fn make_room(&mut self, buffered_bytes: u64) -> Result<bool, StorageError> {
         let (context, shard_id, snapshot) = (Arc::clone(&self.context), self.shard_id, self.snapshot);
         let (integrity, free_bytes) = (self.context.integrity(), self.free_bytes());
         let limit = integrity.disk_free_limit_bytes.load(Ordering::Relaxed);
         let spare = free_bytes.saturating_sub(limit).saturating_sub(buffered_bytes + MARGIN_BYTES);
         let log_bytes = SPARE_LOG_FILES * u64::from(self.context.settings().log_file_bytes);
         let needed = integrity.catch_up_remaining_bytes().unwrap_or(0).saturating_add(log_bytes);
-        if let Some(manifest) = self.manifest.take_if(|_| spare < needed) {
+        if let Some(manifest) = self.manifest.as_ref().filter(|_| spare < needed).map(Arc::clone) {
             tracing::info!(
                 shard = shard_id.0,
                 free_bytes,
@@ -77,28 +79,36 @@ impl DiskSpace {
             );
             if let Some(follower) = self.follower.upgrade() {
                 blocking(move || {
-                    follower.between_turns(&mut |it, state| it.delete_obsolete(snapshot, &manifest, state))
+                    let mut deleted = Ok(());
+                    follower.between_turns(&mut |it, state| deleted = it.delete_obsolete(snapshot, &manifest, state));
+                    deleted
                 })
-                .await;
+                .await?;
             }
-            return false;
+            self.manifest = None;
+            return Ok(false);
         }
         if spare > 0 || self.waiting_since.get_or_insert_with(Instant::now).elapsed() > COMPACTION_TIMEOUT {
-            return true;
+            return Ok(true);
         }
         if let Err(error) = blocking(move || context.store().log().release_free_files()).await {
             tracing::debug!(%error, "cannot delete spare write-ahead log files");
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-        false
+        Ok(false)
     }
 }
 
 impl Transfers {
     /// Deletes the queue messages and stream segments that the leader no longer has. Blocks.
-    fn delete_obsolete(&self, snapshot: SnapshotId, manifest: &Manifest, state: &mut ReplicaState) {
-        if !self.is_fetching(snapshot) {
-            return;
+    fn delete_obsolete(
+        &mut self,
+        snapshot: SnapshotId,
+        manifest: &Manifest,
+        state: &mut ReplicaState,
+    ) -> Result<(), StorageError> {
+        if !self.record_deletion(snapshot, state)? {
+            return Ok(());
         }
         for id in streams_of(&state.queues).into_iter().chain(manifest.streams.iter().map(|(id, _)| *id)) {
             if let Some(stream) = state.context.store().streams().find(id.0) {
@@ -106,5 +116,6 @@ impl Transfers {
             }
         }
         state.remove_unlogged(|shard| catch_up::remove_obsolete(&manifest.queues, shard));
+        Ok(())
     }
 }

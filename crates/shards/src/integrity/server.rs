@@ -73,8 +73,10 @@ async fn respond(shards: &Shards, request: &[u8]) -> Option<Response> {
     // The replacement of a failed disk has nothing to supply. A requester that waited for it could keep the shard from adding it.
     let is_empty = shards.groups().status(shard_id)?.configuration.is_empty();
     replica_epoch(shards, shard_id).filter(|own| is_empty || *own == epoch)?;
-    let state = shards
-        .with_replica(shard_id, |replica| (replica.state().applied >= index, replica.transfers().is_catching_up()));
+    let state = shards.with_replica(shard_id, |replica| {
+        let (state, transfers) = (replica.state(), replica.transfers());
+        (state.applied >= index && !transfers.has_deleted_live_data(state), transfers.is_catching_up())
+    });
     // A replica that is behind, but follows the log, may have the data in entries that it has not applied yet.
     let (is_current, _) = state.filter(|(is_current, is_catching_up)| *is_current || *is_catching_up || is_empty)?;
     let data = match wanted {

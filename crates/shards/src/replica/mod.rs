@@ -62,10 +62,10 @@ impl Replica {
         mut restored: Restored,
         this: Weak<dyn Follower>,
     ) -> Self {
-        let staged = std::mem::take(&mut restored.staged);
+        let (staged, deletions) = (std::mem::take(&mut restored.staged), std::mem::take(&mut restored.deletions));
         let state = ReplicaState::new(context, id, restored);
         Self {
-            transfers: Transfers::new(state.reader.log(), state.group.id(), staged, this),
+            transfers: Transfers::new(state.reader.log(), state.group.id(), staged, deletions, this),
             state,
             leader: None,
             elected_in: None,
@@ -264,6 +264,9 @@ impl Replica {
             ReplicaInput::WriteFailed(error) => transfers.incoming_failed(&error, state),
             ReplicaInput::MakeSnapshot => state.request_truncation(),
             ReplicaInput::SnapshotStored { applied } => state.snapshot_stored(applied, |state| {
+                if let Some(applied) = applied {
+                    transfers.forget_deletions(applied, state);
+                }
                 if transfers.is_complete() {
                     transfers.acknowledge(state);
                 }
@@ -296,6 +299,9 @@ impl Replica {
         let (shard, me) = (self.state.id.0, self.state.context.peers().me());
         match event {
             GroupEvent::Committed { entries, up_to } => {
+                if !self.transfers.may_apply(up_to, &mut self.state) {
+                    return;
+                }
                 entries.iter().for_each(|entry| self.apply(entry, clients));
                 (self.state.applied, self.unreported) = (up_to.0, Some(up_to));
             }
@@ -342,6 +348,10 @@ impl Replica {
 
     /// Starts the leader, if this node was elected and its metadata is current.
     fn lead_if_ready(&mut self, clients: &mut Clients) {
+        // The first entry of the term has shown that the replica diverges, and the node is stopping.
+        if self.transfers.has_deleted_live_data(&self.state) {
+            return;
+        }
         let Some(term) = self.elected_in.take_if(|_| self.state.context.directory().knows_metadata()) else { return };
         self.step_down(clients);
         self.led_in = Some(term);
