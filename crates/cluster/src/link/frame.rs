@@ -1,14 +1,14 @@
-//! Messages of several classes over one stream. A message is cut into fragments of at most 256 KiB, and before each fragment it
-//! is decided again which class sends. A heartbeat therefore waits for one fragment at most, however much of other things is to be
-//! sent. Messages of one class stay in order, except that one with priority overtakes those that have not started.
+//! Multiplexes several traffic classes over one stream. The sender splits a message into fragments of at most 256 KiB, and selects a
+//! class before each fragment. A heartbeat therefore waits for at most one fragment, regardless of the backlog.
+//! Messages of one class stay in order, except that one with priority overtakes those that have not started.
 //!
 //! | bytes | field of a fragment |
 //! |---|---|
-//! | 4 | length of what follows the header |
+//! | 4 | payload length |
 //! | 4 | bytes of the message in later fragments |
 //! | 1 | class |
 //! | 3 | zeros |
-//! | .. | bytes of the message |
+//! | .. | payload |
 
 use std::collections::VecDeque;
 
@@ -19,29 +19,28 @@ use crate::{
     wire::{Class, MAX_MESSAGE_BYTES, Outgoing},
 };
 
-/// Largest fragment, without its header: two milliseconds at a gigabit per second. Each costs the receiver a system call and a copy of what came
-/// with its header.
+/// The maximum payload of a fragment, which takes two milliseconds at a gigabit per second. Each fragment costs the receiver a system
+/// call, and a copy of the bytes that it reads with the header.
 pub const FRAGMENT_BYTES: usize = 256 << 10;
 const HEADER_BYTES: usize = 12;
-/// Read at once when a header is due: many small messages, and not much of a long one, whose bytes then go straight to their place.
+/// The read size at a fragment boundary. It covers many small messages, and limits the copied part of a large one.
 const READ_BYTES: usize = 16 << 10;
 
-/// How many fragments each class may send before the others get a turn, if all have something to send. Control goes before
-/// all others anyway.
-const SHARES: [u32; 4] = [u32::MAX, 8, 8, 1];
+/// The fragments that each class may send per scheduling round. The control class has strict priority.
+const WEIGHTS: [u32; 4] = [u32::MAX, 8, 8, 1];
 
-/// Bytes that may wait, by class. What comes beyond is refused; raft sends it again, and so must others.
+/// The limit of queued bytes per class. The outbox rejects further messages, and their senders must retry.
 #[derive(Clone, Copy, Debug)]
 pub struct OutboxLimits(pub [usize; 4]);
 
 impl Default for OutboxLimits {
     fn default() -> OutboxLimits {
-        // A message more than the limit may wait, so that a large one is not refused for ever.
+        // The last accepted message may exceed the limit. Otherwise a large message could never be sent.
         OutboxLimits([1 << 20, 16 << 20, 16 << 20, 2 << 20])
     }
 }
 
-/// What is to be sent.
+/// The outgoing messages of a connection, queued by class.
 #[derive(Debug, Default)]
 pub struct Outbox {
     lanes: [Lane; 4],
@@ -61,16 +60,17 @@ struct Lane {
     bytes: usize,
     /// The total bytes that have left the lane.
     dequeued_bytes: u64,
-    sent: u32,
+    /// The fragments sent in the current scheduling round.
+    fragments_sent: u32,
 }
 
 impl Outbox {
-    /// An empty one.
+    /// Creates an empty outbox.
     pub fn new(limits: OutboxLimits) -> Outbox {
         Outbox { limits, ..Outbox::default() }
     }
 
-    /// Puts a message in line. False if too much waits already: it is dropped.
+    /// Queues a message. Drops it and returns `false` if its class is full or its length is invalid.
     pub fn push(&mut self, message: Outgoing) -> bool {
         let length = message.len();
         let lane = &mut self.lanes[message.class as usize];
@@ -89,12 +89,12 @@ impl Outbox {
         true
     }
 
-    /// Bytes that wait.
+    /// The queued bytes of all classes.
     pub fn waiting(&self) -> usize {
         self.lanes.iter().map(|lane| lane.bytes).sum()
     }
 
-    /// The bytes of one class that wait.
+    /// The queued bytes of one class.
     pub fn waiting_in(&self, class: Class) -> usize {
         self.lanes[class as usize].bytes
     }
@@ -104,17 +104,14 @@ impl Outbox {
         self.lanes[class as usize].dequeued_bytes
     }
 
-    /// The next fragment, as parts to be written one after the other; empty if nothing waits.
-    pub fn next_fragment(&mut self) -> Vec<Bytes> {
-        self.next_fragment_up_to(FRAGMENT_BYTES)
-    }
-
-    /// Like [`Self::next_fragment`], with at most `limit` bytes after the header. A slow connection uses smaller fragments.
-    pub fn next_fragment_up_to(&mut self, limit: usize) -> Vec<Bytes> {
+    /// Removes the next fragment, and returns its buffers in write order. The result is empty if no message is queued.
+    ///
+    /// The payload has at most `limit` bytes. A slow connection uses smaller fragments.
+    pub fn next_fragment(&mut self, limit: usize) -> Vec<Bytes> {
         let limit = limit.clamp(1, FRAGMENT_BYTES);
-        let Some(class) = self.choose() else { return Vec::new() };
+        let Some(class) = self.select_class() else { return Vec::new() };
         let lane = &mut self.lanes[class];
-        lane.sent = lane.sent.saturating_add(1);
+        lane.fragments_sent = lane.fragments_sent.saturating_add(1);
         if !lane.is_mid_message
             && let Some(message) = lane.priority_messages.pop_front()
         {
@@ -150,50 +147,52 @@ impl Outbox {
         parts
     }
 
-    fn choose(&mut self) -> Option<usize> {
-        let waits = |lane: &Lane| lane.bytes > 0;
-        if waits(&self.lanes[0]) {
+    /// Selects the class of the next fragment by weighted round robin.
+    fn select_class(&mut self) -> Option<usize> {
+        let has_data = |lane: &Lane| lane.bytes > 0;
+        if has_data(&self.lanes[0]) {
             return Some(0);
         }
         for _ in 0..2 {
-            let due = (1..self.lanes.len()).find(|&at| waits(&self.lanes[at]) && self.lanes[at].sent < SHARES[at]);
+            let due = (1..self.lanes.len())
+                .find(|&at| has_data(&self.lanes[at]) && self.lanes[at].fragments_sent < WEIGHTS[at]);
             if due.is_some() {
                 return due;
             }
-            // All that have something to send have had their share.
-            self.lanes.iter_mut().for_each(|lane| lane.sent = 0);
+            // Every class with queued data has used its weight, so a new round starts.
+            self.lanes.iter_mut().for_each(|lane| lane.fragments_sent = 0);
         }
         None
     }
 }
 
-/// What has come.
+/// Reassembles the incoming fragments of a connection into messages.
 #[derive(Debug, Default)]
 pub struct Inbox {
-    /// Headers, and what came with them.
+    /// The received bytes that have not been parsed.
     input: BytesMut,
-    /// Messages that are not whole yet, by class.
+    /// The incomplete message of each class.
     partial: [Partial; 4],
-    /// Whose fragment is coming in, and how long its message is when the fragment is whole.
-    open: Option<(Class, usize)>,
+    /// The class of the incomplete fragment, and the length of its message at the end of that fragment.
+    current_fragment: Option<(Class, usize)>,
 }
 
 #[derive(Debug, Default)]
 struct Partial {
     bytes: BytesMut,
-    /// Bytes of later fragments.
+    /// The bytes of the message in later fragments.
     rest: usize,
 }
 
 impl Inbox {
-    /// Takes bytes from the socket.
+    /// Appends bytes that were read from the socket.
     pub fn input(&mut self, bytes: &[u8]) {
         self.input.extend_from_slice(bytes);
     }
 
-    /// Where the next bytes from the socket belong: a long message is not copied once more.
+    /// The buffer for the next read from the socket. A large payload is read directly into its message, which avoids a copy.
     pub fn space(&mut self) -> Limit<&mut BytesMut> {
-        if let Some((class, end)) = self.open
+        if let Some((class, end)) = self.current_fragment
             && self.input.is_empty()
         {
             let message = &mut self.partial[class as usize].bytes;
@@ -205,13 +204,13 @@ impl Inbox {
         (&mut self.input).limit(READ_BYTES)
     }
 
-    /// The next whole message.
+    /// Removes and returns the next complete message.
     ///
     /// # Errors
-    /// Bytes that are no fragment, or a message that is too long: close the link.
+    /// A fragment is malformed, or a message is too long. The caller must close the connection.
     pub fn next_message(&mut self) -> Result<Option<(Class, Bytes)>, Malformed> {
         loop {
-            if let Some((class, end)) = self.open {
+            if let Some((class, end)) = self.current_fragment {
                 let partial = &mut self.partial[class as usize];
                 let missing = end - partial.bytes.len();
                 let piece = self.input.split_to(missing.min(self.input.len()));
@@ -219,7 +218,7 @@ impl Inbox {
                 if piece.len() < missing {
                     return Ok(None);
                 }
-                self.open = None;
+                self.current_fragment = None;
                 if partial.rest == 0 {
                     return Ok(Some((class, std::mem::take(&mut partial.bytes).freeze())));
                 }
@@ -243,7 +242,7 @@ impl Inbox {
             // untouched until their bytes arrive.
             partial.bytes.reserve(length + rest);
             partial.rest = rest;
-            self.open = Some((class, partial.bytes.len() + length));
+            self.current_fragment = Some((class, partial.bytes.len() + length));
         }
     }
 }
@@ -262,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_arrive_whole_and_in_order_however_the_bytes_come() {
+    fn messages_arrive_complete_and_in_order_for_any_read_size() {
         let mut outbox = Outbox::new(OutboxLimits::default());
         let lengths = [1, 2, FRAGMENT_BYTES, FRAGMENT_BYTES + 1, 300_000];
         for (fill, length) in lengths.into_iter().enumerate() {
@@ -270,7 +269,7 @@ mod tests {
         }
         let mut stream = Vec::new();
         loop {
-            let parts = outbox.next_fragment();
+            let parts = outbox.next_fragment(FRAGMENT_BYTES);
             if parts.is_empty() {
                 break;
             }
@@ -287,7 +286,7 @@ mod tests {
                     arrived.push((bytes[0], bytes.len()));
                 }
             }
-            // The same as from a socket, which fills as much as it has room for.
+            // Repeats the input through the read buffer, as a socket does.
             let mut bytes = &stream[..];
             while !bytes.is_empty() {
                 let mut space = inbox.space();
@@ -309,20 +308,20 @@ mod tests {
         let (mut outbox, mut inbox, length) = (Outbox::default(), Inbox::default(), 6 << 20);
         outbox.push(message(Class::Append, length, 1));
         while outbox.waiting() > 0 {
-            outbox.next_fragment().iter().for_each(|part| inbox.input(part));
+            outbox.next_fragment(FRAGMENT_BYTES).iter().for_each(|part| inbox.input(part));
         }
         let (_, bytes) = inbox.next_message().unwrap().expect("the message is complete");
         assert_eq!(bytes.try_into_mut().expect("the buffer has one owner").capacity(), length);
     }
 
     #[test]
-    fn a_heartbeat_overtakes_whatever_else_waits() {
+    fn a_heartbeat_overtakes_all_other_classes() {
         let mut outbox = Outbox::new(OutboxLimits::default());
         outbox.push(message(Class::Bulk, 1 << 20, 1));
         outbox.push(message(Class::Append, 1 << 20, 2));
-        outbox.next_fragment();
+        outbox.next_fragment(FRAGMENT_BYTES);
         outbox.push(message(Class::Control, 10, 3));
-        assert_eq!(outbox.next_fragment()[0][8], Class::Control as u8);
+        assert_eq!(outbox.next_fragment(FRAGMENT_BYTES)[0][8], Class::Control as u8);
     }
 
     #[test]
@@ -330,34 +329,34 @@ mod tests {
         let mut outbox = Outbox::new(OutboxLimits::default());
         outbox.push(message(Class::Bulk, 1 << 20, 1));
         outbox.push(message(Class::Append, 4 << 20, 2));
-        let classes: Vec<u8> = (0..18).map(|_| outbox.next_fragment()[0][8]).collect();
+        let classes: Vec<u8> = (0..18).map(|_| outbox.next_fragment(FRAGMENT_BYTES)[0][8]).collect();
         assert_eq!(classes.iter().filter(|class| **class == Class::Bulk as u8).count(), 2);
     }
 
     #[test]
-    fn what_waits_is_bounded() {
+    fn each_class_has_its_own_limit() {
         let mut outbox = Outbox::new(OutboxLimits([100; 4]));
         assert!(outbox.push(message(Class::User, 90, 1)));
         assert!(outbox.push(message(Class::User, 90, 1)));
         assert!(!outbox.push(message(Class::User, 1, 1)));
-        assert!(outbox.push(message(Class::Control, 1, 1)), "the others have room");
+        assert!(outbox.push(message(Class::Control, 1, 1)), "the other classes are not full");
     }
 
     #[test]
-    fn forged_fragments_are_refused() {
+    fn malformed_fragments_are_rejected() {
         let header = |length: usize, rest: usize, class: u8, zero: u8| {
             [&(length as u32).to_le_bytes()[..], &(rest as u32).to_le_bytes(), &[class, 0, 0, zero]].concat()
         };
-        let another_rest = [header(1, 5, 1, 0), vec![7], header(1, 5, 1, 0)].concat();
-        let forged = [
+        let inconsistent_length = [header(1, 5, 1, 0), vec![7], header(1, 5, 1, 0)].concat();
+        let malformed = [
             header(1, 0, 9, 0),
             header(1, 0, 0, 2),
             header(0, 0, 0, 0),
             header(FRAGMENT_BYTES + 1, 0, 0, 0),
             header(1, MAX_MESSAGE_BYTES, 0, 0),
-            another_rest,
+            inconsistent_length,
         ];
-        for bytes in forged {
+        for bytes in malformed {
             let mut inbox = Inbox::default();
             inbox.input(&bytes);
             assert!(inbox.next_message().is_err(), "{bytes:?}");

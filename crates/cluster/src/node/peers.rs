@@ -201,7 +201,7 @@ mod tests {
     use super::*;
     use crate::{
         group::raft_entry,
-        link::{Inbox, Outbox, OutboxLimits},
+        link::{FRAGMENT_BYTES, Inbox, Outbox, OutboxLimits},
         wire::{PeerMessage, decode},
     };
 
@@ -226,14 +226,14 @@ mod tests {
             batches.flush(peer, &mut sends);
             sends.into_iter().for_each(|(_, message)| assert!(outbox.push(message)));
             // The first message is still in transit after all calls.
-            outbox.next_fragment_up_to(10).iter().for_each(|part| inbox.input(part));
+            outbox.next_fragment(10).iter().for_each(|part| inbox.input(part));
         };
         send(&[(shard, 1)]);
         send(&[(shard, 2)]);
         send(&[(shard, 3), (PRIORITY_GROUP, 1)]);
         send(&[(PRIORITY_GROUP, 2)]);
         while outbox.waiting() > 0 {
-            outbox.next_fragment().iter().for_each(|part| inbox.input(part));
+            outbox.next_fragment(FRAGMENT_BYTES).iter().for_each(|part| inbox.input(part));
         }
         let mut arrived = Vec::new();
         while let Some((class, bytes)) = inbox.next_message().unwrap() {

@@ -301,7 +301,7 @@ impl Link {
         let mut outbox = self.outbox.lock();
         let mut bytes = 0;
         while bytes < limit {
-            let fragment = outbox.next_fragment_up_to(limit);
+            let fragment = outbox.next_fragment(limit);
             if fragment.is_empty() {
                 break;
             }
