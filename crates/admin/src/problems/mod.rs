@@ -244,16 +244,18 @@ impl Admin {
                 ),
                 None => (String::new(), ""),
             };
+            let outage = Outage {
+                queues: self.unavailable_queue_count(),
+                has_quorum,
+                has_metadata_leader,
+                has_frozen_disk: frozen_disks.is_some(),
+            };
+            let (severity, title) = outage.summary();
             problems.push(Problem {
                 kind: "quorum_lost",
-                severity: Severity::Critical,
+                severity,
                 object: ("cluster", None, self.node.cluster_name()),
-                title: match self.unavailable_queue_count() {
-                    0 if !has_metadata_leader => "The cluster's metadata has no leader".to_owned(),
-                    0 if frozen_disks.is_some() => "A frozen disk blocks the majority".to_owned(),
-                    count if frozen_disks.is_some() => format!("{count} queues have no majority"),
-                    count => format!("{count} queues have no leader"),
-                },
+                title,
                 cause: format!(
                     "This node can reach {running} of {} nodes{frozen_cause}. A queue needs a majority to accept or deliver messages. Its messages are not lost",
                     nodes.len()
@@ -264,6 +266,31 @@ impl Admin {
             });
         }
         problems
+    }
+}
+
+/// The state of a cluster in which a Raft group lacks a leader or a majority.
+#[derive(Clone, Copy)]
+struct Outage {
+    /// The number of unavailable queues.
+    queues: usize,
+    has_quorum: bool,
+    has_metadata_leader: bool,
+    has_frozen_disk: bool,
+}
+
+impl Outage {
+    /// The severity and the title of the problem.
+    fn summary(self) -> (Severity, String) {
+        let title = match self.queues {
+            0 if !self.has_metadata_leader => "The cluster's metadata has no leader".to_owned(),
+            0 if self.has_frozen_disk => "A frozen disk blocks the majority".to_owned(),
+            0 if self.has_quorum => return (Severity::Warning, "A shard without queues has no leader".to_owned()),
+            0 => "This node cannot reach a majority of the voters".to_owned(),
+            count if self.has_frozen_disk => format!("{count} queues have no majority"),
+            count => format!("{count} queues have no leader"),
+        };
+        (Severity::Critical, title)
     }
 }
 
@@ -324,6 +351,17 @@ fn replication_lag(node: &str, entries: Option<u64>) -> Problem {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_election_is_critical_only_if_it_affects_a_queue() {
+        let election = Outage { queues: 0, has_quorum: true, has_metadata_leader: true, has_frozen_disk: false };
+        assert_eq!(election.summary(), (Severity::Warning, "A shard without queues has no leader".to_owned()));
+        assert_eq!(
+            Outage { queues: 2, ..election }.summary(),
+            (Severity::Critical, "2 queues have no leader".to_owned())
+        );
+        assert_eq!(Outage { has_quorum: false, ..election }.summary().0, Severity::Critical);
+    }
 
     #[test]
     fn the_worst_of_a_kind_are_listed_and_the_rest_counted() {
