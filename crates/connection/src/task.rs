@@ -510,6 +510,7 @@ impl<P: Protocol> ConnectionTask<P> {
             self.input = [&self.input[..self.input_bytes], &buffer[..bytes]].concat();
             self.input_bytes += bytes;
             self.connection.received(bytes);
+            self.connection.session.discard_lease_check();
         }
         pool::put_read(buffer);
         let resident_bytes = self.input_bytes;

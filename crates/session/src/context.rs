@@ -167,7 +167,10 @@ impl Context {
     /// New input needs a new check of the lease, unless it has just waited for the node to catch up.
     #[inline]
     pub(crate) fn begin_input(&mut self) {
-        self.is_lease_checked = std::mem::replace(&mut self.freshness, Freshness::Open) == Freshness::Enough;
+        self.is_lease_checked = self.freshness == Freshness::Enough;
+        if self.is_lease_checked {
+            self.freshness = Freshness::Open;
+        }
     }
 
     /// Checks that this node has applied every metadata change that any client has been told about.
@@ -177,8 +180,22 @@ impl Context {
         if self.is_lease_checked { Ok(()) } else { Err(Wait::Metadata.into()) }
     }
 
+    /// Requests the lease for the input that has been read. The response arrives as an event with this token.
+    pub(crate) fn request_lease(&mut self, token: Token) {
+        self.freshness = Freshness::Awaited;
+        self.ask_metadata(token, MetadataInput::CatchUp);
+    }
+
+    /// Handles the response to [`Self::request_lease`].
     pub(crate) fn caught_up(&mut self) {
-        (self.freshness, self.is_lease_checked) = (Freshness::Enough, true);
+        if self.freshness == Freshness::Awaited {
+            (self.freshness, self.is_lease_checked) = (Freshness::Enough, true);
+        }
+    }
+
+    /// Discards the result of the last lease check, and that of a pending request.
+    pub(crate) fn discard_lease_check(&mut self) {
+        (self.freshness, self.is_lease_checked) = (Freshness::Open, false);
     }
 
     /// The checks before every request that depends on metadata.

@@ -261,6 +261,11 @@ impl Session {
         self.cx.begin_input();
     }
 
+    /// Must follow a read while the session wants no input. A lease that was requested before the read does not cover its input.
+    pub fn discard_lease_check(&mut self) {
+        self.cx.discard_lease_check();
+    }
+
     /// Announces that the turn is likely to publish this many bytes.
     pub fn expect_bytes(&mut self, bytes: usize) {
         self.cx.staging.expect(bytes);
@@ -277,7 +282,7 @@ impl Session {
     pub fn wait(&mut self, retry: Retry) {
         match retry.0 {
             Wait::Reply(channel) => return self.backpressure.await_channel(channel),
-            Wait::Metadata => self.cx.ask_metadata(CAUGHT_UP, MetadataInput::CatchUp),
+            Wait::Metadata => self.cx.request_lease(CAUGHT_UP),
             Wait::End => self.backpressure.set_client(ClientState::Withdrawn),
             Wait::Backend(question) => {
                 let (user, handle) = (Arc::clone(self.user()), Arc::clone(&self.cx.handle));
