@@ -188,6 +188,9 @@ impl Network for ShovelHost {
             let user = match &uri.user {
                 None => User::of_node(),
                 Some(user) => {
+                    if !node.catch_up(node::ANSWER_PATIENCE).await {
+                        return Err(refused("cannot authenticate: this node's users may be outdated".to_owned()));
+                    }
                     let password = uri.password.as_ref().map(|password| password.as_bytes().to_vec());
                     let attempt =
                         Attempt { user: user.clone(), password, is_over_http: false, client_id: None, vhost: None };

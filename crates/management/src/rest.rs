@@ -119,7 +119,8 @@ pub(crate) async fn respond(
 /// Whether a request changes state, reads messages or needs an administrator. Other reads serve to diagnose a lagging node. Without a
 /// majority, so do an administrator's: an operator exports the definitions before a recovery.
 fn needs_current_permissions(site: &Site, resource: &Resource, verb: &Verb) -> bool {
-    let reads_messages = resource.path.split('/').any(|segment| segment == "messages");
+    // The keys of message groups come from the messages.
+    let reads_messages = resource.path.split('/').any(|segment| matches!(segment, "messages" | "groups"));
     let has_quorum = || site.administration.node().membership().has_quorum(durable::METADATA);
     verb.role != Role::Public
         && (verb.method != Method::GET || reads_messages || verb.role == Role::Administrator && has_quorum())
@@ -203,6 +204,7 @@ async fn call(
         headers: head.headers,
         body: Bytes::new(),
     };
+    let authorized_version = access_version(site);
     if verb.role != Role::Public {
         if is_forged(site, &verb.method, &call.headers) {
             return Err(Failure::not_authorised(
@@ -210,22 +212,7 @@ async fn call(
             )
             .into());
         }
-        let user = match login::credentials(&call.headers)?.decrypted(site.settings.login_key.as_ref(), peer)? {
-            Credentials::None => return Err(Refused::NoCredentials),
-            Credentials::Basic(..) if site.settings.wants_tokens => {
-                tracing::warn!(%peer, "HTTP access denied: basic authentication is disabled (management.disable_basic_auth)");
-                return Err(Failure::not_authorized().into());
-            }
-            Credentials::Token(token) => login::log_in(&call.admin, "", &token, peer).await?,
-            Credentials::Basic(name, password) => login::log_in(&call.admin, &name, &password, peer).await?,
-        };
-        if let Some(LoggedUser(logged)) = head.extensions.get() {
-            logged.get_or_init(|| user.name().to_owned());
-        }
-        verb.role.check(&user)?;
-        call.accessible = verb.scope.check(&call, &user).await?;
-        call.admin = call.admin.acting_as(Actor::http(user.name(), peer));
-        call.user = Some(user);
+        authorize(verb, &mut call, head.extensions.get()).await?;
     }
     let accept = call.headers.get(header::ACCEPT);
     let is_acceptable = |kind| accepts(accept, kind);
@@ -243,7 +230,43 @@ async fn call(
     if user.and_then(User::expires_at).is_some_and(|at| at <= SystemTime::now()) {
         return Err(Failure::not_authorized().into());
     }
+    // The client decides when the body arrives, so it can send it after the user's permissions were revoked.
+    if verb.role != Role::Public && !body.is_empty() {
+        if !await_current_metadata(site).await {
+            return Err(Failure::unavailable(CANNOT_AUTHORIZE).into());
+        }
+        if access_version(site) != authorized_version {
+            authorize(verb, &mut call, None).await?;
+        }
+    }
     Ok((Call { body, ..call }, reservation))
+}
+
+/// The version of this node's users and permissions.
+fn access_version(site: &Site) -> u64 {
+    site.administration.node().access().version()
+}
+
+/// Authenticates the user of a request, checks the route's requirements, and records the result in `call`.
+async fn authorize(verb: &Verb, call: &mut Call, logged: Option<&LoggedUser>) -> Result<(), Refused> {
+    let (site, peer) = (Arc::clone(&call.site), call.peer);
+    let user = match login::credentials(&call.headers)?.decrypted(site.settings.login_key.as_ref(), peer)? {
+        Credentials::None => return Err(Refused::NoCredentials),
+        Credentials::Basic(..) if site.settings.wants_tokens => {
+            tracing::warn!(%peer, "HTTP access denied: basic authentication is disabled (management.disable_basic_auth)");
+            return Err(Failure::not_authorized().into());
+        }
+        Credentials::Token(token) => login::log_in(&call.admin, "", &token, peer).await?,
+        Credentials::Basic(name, password) => login::log_in(&call.admin, &name, &password, peer).await?,
+    };
+    if let Some(LoggedUser(logged)) = logged {
+        logged.get_or_init(|| user.name().to_owned());
+    }
+    verb.role.check(&user)?;
+    call.accessible = verb.scope.check(call, &user).await?;
+    call.admin = Admin::in_a_hurry(&site.administration).acting_as(Actor::http(user.name(), peer));
+    call.user = Some(user);
+    Ok(())
 }
 
 /// Whether a page of another site has a browser change something with the login that it remembers.

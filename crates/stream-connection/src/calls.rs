@@ -374,7 +374,10 @@ impl Connection {
         let subscribed = self.subscriptions.all.values().find(|one| *one.stream.name == *stream);
         let found = match subscribed {
             Some(subscription) => Ok(Arc::clone(&subscription.stream)),
-            None => self.readable(stream).await,
+            None => {
+                self.be_up_to_date().await;
+                self.readable(stream).await
+            }
         };
         match found {
             Ok(stream) if reference.len() <= MAX_REFERENCE_BYTES => {

@@ -1,14 +1,20 @@
 //! Decisions and requests that a network partition or a pause has made obsolete must not take effect.
 
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use amq_protocol::protocol::{BasicProperties, basic, channel, confirm, queue};
+use stream_protocol::Code;
+use stream_protocol::request::{Call, Request};
 use warrenmq_tests::cluster::Cluster;
-use warrenmq_tests::http::WITH_API;
+use warrenmq_tests::http::{WITH_API, base64};
 use warrenmq_tests::methods::{publish, queue_bind, queue_declare, queue_delete, queue_purge, reject, table, text};
+use warrenmq_tests::mqtt::{self, Connect};
 use warrenmq_tests::network::Network;
-use warrenmq_tests::{Http, Node, Wire, With, eventually};
+use warrenmq_tests::stream::{StreamClient, WITH_STREAMS};
+use warrenmq_tests::{Http, Node, PATIENCE, Setup, Wire, With, eventually};
 
 /// How long a reply must not arrive. Shorter than the election timeout.
 const SILENCE: Duration = Duration::from_millis(300);
@@ -234,7 +240,61 @@ fn the_api_of_a_node_with_outdated_metadata_authorizes_no_change() {
     eventually("the lease expires", || http.ask("GET", "/api/queues/%2F/unknown", "").status == 503);
     let answer = http.ask("PUT", "/api/users/new", r#"{"password":"p","tags":"administrator"}"#);
     assert!(answer.status == 503 && answer.body.contains("cannot authorize"), "{answer:?}");
+    let answer = http.ask("GET", "/api/queues/%2F/unknown/groups", "");
+    assert!(answer.status == 503 && answer.body.contains("cannot authorize"), "{answer:?}");
     eventually("the definitions can be exported", || http.ask("GET", "/api/definitions", "").status == 200);
+}
+
+#[test]
+fn a_request_body_that_arrives_after_the_deletion_of_its_user_is_refused() {
+    let node = Node::start_as(Setup::config(WITH_API));
+    let body = r#"{"password":"p","tags":"administrator"}"#;
+    let mut socket = TcpStream::connect(Http::of(&node).address).expect("the API listens");
+    socket.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    let head = format!(
+        "PUT /api/users/intruder HTTP/1.1\r\nhost: x\r\nconnection: close\r\nauthorization: Basic {}\r\n\
+         content-type: application/json\r\nexpect: 100-continue\r\ncontent-length: {}\r\n\r\n",
+        base64("guest:guest"),
+        body.len()
+    );
+    socket.write_all(head.as_bytes()).expect("the header is sent");
+    // The node asks for the body after it has authorized the request.
+    let mut interim = [0; 25];
+    socket.read_exact(&mut interim).expect("an interim response");
+    assert_eq!(&interim, b"HTTP/1.1 100 Continue\r\n\r\n");
+    node.ctl_ok(&["delete_user", "guest"]);
+    socket.write_all(body.as_bytes()).expect("the body is sent");
+    let mut status = [0; 12];
+    socket.read_exact(&mut status).expect("a response");
+    assert_eq!(&status, b"HTTP/1.1 401");
+    assert!(!node.ctl_ok(&["list_users"]).contains("intruder"));
+}
+
+#[test]
+fn a_partitioned_node_does_not_use_revoked_permissions_for_shared_subscriptions_and_offsets() {
+    const FILTER: &str = "$share/g/jobs";
+    const NOT_AUTHORIZED: u8 = 0x87;
+    let config = format!("{WITH_STREAMS}{}mqtt.disconnect_on_unauthorized = false\n", mqtt::LISTENERS);
+    let (cluster, links) = Cluster::start_with_proxies(&config, mqtt::enable);
+    cluster.is_whole();
+    let Roles { owner, far, near } = Roles::of(&cluster);
+    let mut member = Connect::persistent("member").to(cluster.node(owner)).subscribed(FILTER, 1);
+    let mut reader = StreamClient::open(cluster.node(owner));
+    reader.create("s");
+
+    let partition = [(owner, far), (far, owner), (owner, near), (near, owner)];
+    links.block(&partition);
+    cluster.node(far).ctl_ok(&["set_permissions", "guest", "^$", ".*", "^(mqtt|amq)"]);
+    // The last member that unsubscribes deletes the queue, which needs the configure permission.
+    member.send(&mqtt::packet(0xA2, &[&[0, 1, 0][..], &mqtt::string(FILTER)].concat()));
+    reader.0.send(&Request::StoreOffset { reference: "app", stream: "s", offset: 1 }).expect("the offset is sent");
+    links.unblock(&partition);
+
+    assert_eq!(member.expect(mqtt::kind::UNSUBACK)[3], NOT_AUTHORIZED);
+    let query = Call::QueryOffset { reference: "app", stream: "s" };
+    assert_eq!(reader.code(&query), Code::AccessRefused);
+    cluster.node(far).ctl_ok(&["set_permissions", "guest", ".*", ".*", ".*"]);
+    eventually("no offset is stored", || reader.code(&query) == Code::NoOffset);
 }
 
 #[test]

@@ -402,15 +402,20 @@ impl Adapter<'_> {
             Action::Bind(spec, key) => session.bind_as(CHANNEL, spec.clone(), Some(key)),
             Action::Unbind(spec, key) => session.unbind_as(CHANNEL, spec.clone(), Some(key)),
             Action::AuthorizeDeletion(queue) => {
-                match session.authorize(Resource::Queue(queue), Permission::Configure) {
+                match session
+                    .check_lease()
+                    .and_then(|()| session.authorize(Resource::Queue(queue), Permission::Configure))
+                {
                     Ok(()) => return Ok(()),
                     refused => refused,
                 }
             }
-            Action::AuthorizeJoin(filter, key) => match access::check_join(session, filter, key) {
-                Ok(()) => return Ok(()),
-                refused => refused,
-            },
+            Action::AuthorizeJoin(filter, key) => {
+                match session.check_lease().and_then(|()| access::check_join(session, filter, key)) {
+                    Ok(()) => return Ok(()),
+                    refused => refused,
+                }
+            }
             // The last member that leaves deletes the group's queue.
             Action::Share(None) if session.check_client_connected().is_err() => session.check_client_connected(),
             Action::Share(options) => {
