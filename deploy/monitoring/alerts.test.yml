@@ -58,6 +58,88 @@ tests:
         exp_samples:
           - { labels: '{alertname="WarrenmqShardMovesPending",job="blocked"}', value: 1 }
 
+  - name: The alarms of a standby are warnings, and those of a voter are not
+    interval: 1m
+    input_series:
+      - { series: 'warrenmq_standby{instance="voter"}', values: 0x30 }
+      - { series: 'rabbitmq_alarms_memory_used_watermark{instance="voter"}', values: 1x30 }
+      - { series: 'rabbitmq_alarms_free_disk_space_watermark{instance="voter"}', values: 1x30 }
+      - { series: 'warrenmq_frozen_disk_alarm{instance="voter"}', values: 1x30 }
+      - { series: 'warrenmq_standby{instance="memory"}', values: 1x30 }
+      - { series: 'rabbitmq_alarms_memory_used_watermark{instance="memory"}', values: 1x30 }
+      - { series: 'warrenmq_standby{instance="disk"}', values: 1x30 }
+      - { series: 'rabbitmq_alarms_free_disk_space_watermark{instance="disk"}', values: 1x30 }
+      - { series: 'warrenmq_standby{instance="frozen"}', values: 1x30 }
+      - { series: 'warrenmq_frozen_disk_alarm{instance="frozen"}', values: 1x30 }
+    promql_expr_test:
+      - expr: count by (alertname, instance, member) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples:
+          - { labels: '{alertname="WarrenmqMemoryAlarm",instance="voter"}', value: 1 }
+          - { labels: '{alertname="WarrenmqDiskAlarm",instance="voter"}', value: 1 }
+          - { labels: '{alertname="WarrenmqFrozenDisk",instance="voter"}', value: 1 }
+          - { labels: '{alertname="WarrenmqStandbyAlarm",instance="memory"}', value: 1 }
+          - { labels: '{alertname="WarrenmqStandbyAlarm",instance="disk"}', value: 1 }
+          - { labels: '{alertname="WarrenmqStandbyAlarm",instance="frozen"}', value: 1 }
+
+  - name: A disconnected standby fires one alert, and does not hide an unreachable voter
+    interval: 1m
+    input_series:
+      - { series: 'up{instance="a"}', values: 1x90 }
+      - { series: 'warrenmq_standby{instance="a"}', values: 0x90 }
+      - { series: 'warrenmq_has_quorum{instance="a"}', values: 1x90 }
+      - { series: 'rabbitmq_unreachable_cluster_peers_count{instance="a"}', values: 1x90 }
+      - { series: 'warrenmq_standby_connected{instance="a",member="s"}', values: 0x90 }
+      - { series: 'warrenmq_replication_lag_entries{instance="a",member="s"}', values: 20000x90 }
+      - { series: 'warrenmq_standby{instance="b"}', values: 0x90 }
+      - { series: 'warrenmq_has_quorum{instance="b"}', values: 1x90 }
+      - { series: 'rabbitmq_unreachable_cluster_peers_count{instance="b"}', values: 2x90 }
+      - { series: 'warrenmq_standby_connected{instance="b",member="s"}', values: 0x90 }
+      - { series: 'warrenmq_replication_lag_entries{instance="b",member="s"}', values: 20000x90 }
+      - { series: 'warrenmq_standby{instance="s"}', values: 1x90 }
+      - { series: 'warrenmq_has_quorum{instance="s"}', values: 0x90 }
+      - { series: 'rabbitmq_unreachable_cluster_peers_count{instance="s"}', values: 3x90 }
+      - { series: 'warrenmq_standby_connected{instance="s",member="s"}', values: 1x90 }
+      - { series: 'warrenmq_shard_moves_pending{instance="s"}', values: 2x90 }
+    promql_expr_test:
+      - expr: count by (alertname, instance, member) (ALERTS{alertstate="firing"})
+        eval_time: 90m
+        exp_samples:
+          - { labels: '{alertname="WarrenmqStandbyDisconnected",member="s"}', value: 1 }
+          - { labels: '{alertname="WarrenmqNodeUnreachable",instance="b"}', value: 1 }
+
+  - name: A standby reports the loss of all other nodes as a critical alert
+    interval: 1m
+    input_series:
+      - { series: 'up{job="warrenmq",instance="a"}', values: 0x30 }
+      - { series: 'up{job="warrenmq",instance="s"}', values: 1x30 }
+      - { series: 'warrenmq_standby{job="warrenmq",instance="s"}', values: 1x30 }
+      - { series: 'warrenmq_has_quorum{job="warrenmq",instance="s"}', values: 0x30 }
+      - { series: 'rabbitmq_unreachable_cluster_peers_count{job="warrenmq",instance="s"}', values: 3x30 }
+    promql_expr_test:
+      - expr: count by (alertname, instance, member) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples:
+          - { labels: '{alertname="WarrenmqNoQuorum",instance="s"}', value: 1 }
+
+  - name: The standby lag alert fires for a large lag, and for a lag that never falls
+    interval: 1m
+    input_series:
+      - { series: 'warrenmq_standby_connected{instance="a",member="slow"}', values: 1x30 }
+      - { series: 'warrenmq_replication_lag_entries{instance="a",member="slow"}', values: 90000-100x30 }
+      - { series: 'warrenmq_standby_connected{instance="a",member="stalled"}', values: 1x30 }
+      - { series: 'warrenmq_replication_lag_entries{instance="a",member="stalled"}', values: 0+1x30 }
+      - { series: 'warrenmq_standby_connected{instance="a",member="busy"}', values: 1x30 }
+      - { series: 'warrenmq_replication_lag_entries{instance="a",member="busy"}', values: 9-1x7 9-1x7 9-1x7 9-1x7 }
+      - { series: 'warrenmq_standby_connected{instance="a",member="idle"}', values: 1x30 }
+      - { series: 'warrenmq_replication_lag_entries{instance="a",member="idle"}', values: 0x30 }
+    promql_expr_test:
+      - expr: count by (alertname, instance, member) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples:
+          - { labels: '{alertname="WarrenmqStandbyLag",member="slow"}', value: 1 }
+          - { labels: '{alertname="WarrenmqStandbyLag",member="stalled"}', value: 1 }
+
   - name: The backup alerts use the newest backup of any node
     interval: 1m
     input_series:

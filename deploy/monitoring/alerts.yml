@@ -16,8 +16,11 @@ groups:
           summary: "No node of {{ $labels.job }} responds to scrapes"
           action: "Start the nodes. A node serves no metrics until a majority has started: `warrenmq ctl status` shows what it waits for."
           runbook_url: docs/runbook.md#warrenmqclusterdown
+      # WarrenmqStandbyDisconnected covers the connections of a standby.
       - alert: WarrenmqNodeUnreachable
-        expr: rabbitmq_unreachable_cluster_peers_count > 0
+        expr: >-
+          (rabbitmq_unreachable_cluster_peers_count - count without (member) (warrenmq_standby_connected == 0)
+          or rabbitmq_unreachable_cluster_peers_count) > 0 unless warrenmq_standby == 1
         for: 1m
         labels: { severity: warning }
         annotations:
@@ -35,8 +38,11 @@ groups:
           summary: "{{ $labels.instance }} does not respond to scrapes, but its cluster reports no unreachable member"
           action: "Check that `warrenmq ctl cluster_status` lists the node. Then check its log and its metrics port."
           runbook_url: docs/runbook.md#warrenmqtargetdown
+      # A standby fires this alert only if no node reports a majority. It can be the only node that still responds to scrapes.
       - alert: WarrenmqNoQuorum
-        expr: warrenmq_has_quorum == 0
+        expr: >-
+          warrenmq_has_quorum == 0
+          unless (warrenmq_standby == 1 and on (job, namespace, service) warrenmq_has_quorum == 1)
         for: 30s
         labels: { severity: critical }
         annotations:
@@ -44,17 +50,53 @@ groups:
           action: "Start the nodes that are down, or repair the network. If they are permanently lost, follow docs/disaster-recovery.md."
           runbook_url: docs/runbook.md#warrenmqnoquorum
       - alert: WarrenmqReplicationLag
-        expr: warrenmq_replication_lag_entries > 10000
+        expr: warrenmq_replication_lag_entries > 10000 unless warrenmq_standby_connected
         for: 10m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.member }} lacks {{ $value | humanize }} committed log entries"
           action: "Check that the node is running, and check its disk and network. Do not stop another node until it has caught up."
           runbook_url: docs/runbook.md#warrenmqreplicationlag
+      # The other nodes report a standby's connection and lag, so these two rules also work if the standby is not scraped.
+      - alert: WarrenmqStandbyDisconnected
+        expr: >-
+          max by (job, namespace, service, member)
+          (warrenmq_standby_connected == 0 and ignoring (member) (warrenmq_has_quorum == 1 and warrenmq_standby == 0))
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "Standby {{ $labels.member }} is disconnected from a node of {{ $labels.job }}"
+          action: "Start the standby, or repair the network. Clients are not affected, but a failover would lose the messages that it has not received."
+          runbook_url: docs/runbook.md#warrenmqstandbydisconnected
+      # A lag that never falls identifies a stalled standby in a cluster with little traffic.
+      - alert: WarrenmqStandbyLag
+        expr: >-
+          max by (job, namespace, service, member) (
+          (warrenmq_replication_lag_entries > 10000
+          or (warrenmq_replication_lag_entries > 0 and resets(warrenmq_replication_lag_entries[10m]) == 0))
+          and warrenmq_standby_connected == 1)
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Standby {{ $labels.member }} lacks {{ $value | humanize }} committed log entries"
+          action: "Check the standby's disk and network. Clients are not affected, but a failover would lose these entries."
+          runbook_url: docs/runbook.md#warrenmqstandbylag
+      - alert: WarrenmqStandbyAlarm
+        expr: >-
+          (rabbitmq_alarms_memory_used_watermark == 1 or rabbitmq_alarms_free_disk_space_watermark == 1 or warrenmq_frozen_disk_alarm == 1)
+          and warrenmq_standby == 1
+        for: 30s
+        labels: { severity: warning }
+        annotations:
+          summary: "Standby {{ $labels.instance }} has a memory, disk or frozen disk alarm, and can fall behind"
+          action: "`warrenmq ctl problems` on the standby names the alarm. Publishers are not blocked."
+          runbook_url: docs/runbook.md#warrenmqstandbyalarm
+      # A disconnected or lagging standby has an outdated count.
       # The count falls whenever a shard reaches its target nodes, so a series of moves that makes progress does not fire this alert.
       - alert: WarrenmqShardMovesPending
         expr: >-
-          max by (job, namespace, service) (warrenmq_shard_moves_pending > 0 and changes(warrenmq_shard_moves_pending[30m]) == 0)
+          max by (job, namespace, service)
+          (warrenmq_shard_moves_pending > 0 and changes(warrenmq_shard_moves_pending[30m]) == 0 unless warrenmq_standby == 1)
         for: 30m
         labels: { severity: warning }
         annotations:
@@ -62,14 +104,14 @@ groups:
           action: "Check `warrenmq ctl problems` and `warrenmq ctl list_shards`. Start the nodes that are down, or add disk space."
           runbook_url: docs/runbook.md#warrenmqshardmovespending
       - alert: WarrenmqMemoryAlarm
-        expr: rabbitmq_alarms_memory_used_watermark == 1
+        expr: rabbitmq_alarms_memory_used_watermark == 1 unless warrenmq_standby == 1
         labels: { severity: critical }
         annotations:
           summary: "Memory alarm on {{ $labels.instance }}: publishers are blocked"
           action: "Find the queues that use memory with `warrenmq ctl list_queues name messages consumers memory`, and drain them."
           runbook_url: docs/runbook.md#warrenmqmemoryalarm
       - alert: WarrenmqDiskAlarm
-        expr: rabbitmq_alarms_free_disk_space_watermark == 1
+        expr: rabbitmq_alarms_free_disk_space_watermark == 1 unless warrenmq_standby == 1
         labels: { severity: critical }
         annotations:
           summary: "Disk alarm on {{ $labels.instance }}: publishers are blocked"
@@ -97,10 +139,10 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "p99 disk sync latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
-          action: "Check for other load on the disk, or use a faster one. Every publisher confirm waits for a sync."
+          action: "Check for other load on the disk, or use a faster one. Publisher confirms wait for the syncs of the voters."
           runbook_url: docs/runbook.md#warrenmqslowdisk
       - alert: WarrenmqFrozenDisk
-        expr: warrenmq_frozen_disk_alarm == 1
+        expr: warrenmq_frozen_disk_alarm == 1 unless warrenmq_standby == 1
         for: 30s
         labels: { severity: critical }
         annotations:

@@ -19,6 +19,7 @@ use warrenmq_tests::{Node, Setup, Wire, With, eventually, eventually_within};
 
 /// Twelve shards keep the tests short.
 const FACTOR_3: &str = "cluster.replication_factor = 3\ncluster.shards = 12\n";
+const WITH_METRICS: &str = "prometheus.tcp.ip = 127.0.0.1\nprometheus.tcp.port = 0\n";
 const QUEUES: usize = 12;
 
 fn start(nodes: usize, config: &str) -> Cluster {
@@ -652,6 +653,25 @@ fn added_shards_elect_a_leader_if_most_voters_are_restored_from_older_copies() {
     cluster.start_missing();
     await_leaders(cluster.node(0), 14);
     assert_all_have(cluster.node(1), 14, &["first"]);
+}
+
+fn has_metrics(node: &Node, lines: &[&str]) -> bool {
+    let metrics = Http::told(node, "metrics for Prometheus").ask("GET", "/metrics", "").body;
+    lines.iter().all(|expected| metrics.lines().any(|line| line == *expected))
+}
+
+#[test]
+fn the_metrics_identify_a_standby_and_report_its_connection() {
+    let mut cluster = start(3, WITH_METRICS);
+    join(&mut cluster, "d", &format!("cluster.standby = true\n{WITH_METRICS}"), 0);
+    eventually("the standby identifies itself", || has_metrics(cluster.node(3), &["warrenmq_standby 1"]));
+    eventually("a voter reports the connection", || {
+        has_metrics(cluster.node(0), &["warrenmq_standby 0", r#"warrenmq_standby_connected{member="d"} 1"#])
+    });
+    cluster.kill(3);
+    eventually("a voter reports the disconnection", || {
+        has_metrics(cluster.node(0), &[r#"warrenmq_standby_connected{member="d"} 0"#])
+    });
 }
 
 #[test]

@@ -40,6 +40,18 @@ pub(super) async fn add(families: &mut Families, mut admin: Admin) {
     });
     families.add_whole("erlang_vm_dist_node_state".to_owned(), Kind::Gauge, help, states);
 
+    // `Admin::is_standby` is also true for a node that has the setting but still votes. The alarms of that node block publishers.
+    let standbys = || nodes.iter().filter(|node| node["standby"] == true);
+    let help = "1 if this node is a standby";
+    let is_standby = f64::from(u8::from(standbys().any(|node| node["is_self"] == true)));
+    families.add_whole("warrenmq_standby".to_owned(), Kind::Gauge, help, [(Vec::new(), is_standby)]);
+
+    let help = "1 if a standby is this node or is connected to it";
+    let connected = standbys().map(|node| {
+        (vec![("member", node["name"].as_str().unwrap_or_default())], f64::from(u8::from(node["running"] == true)))
+    });
+    families.add_whole("warrenmq_standby_connected".to_owned(), Kind::Gauge, help, connected);
+
     let help = "Committed log entries that a cluster member lacks, in all Raft groups; NaN if unknown";
     let lags = admin.replication_lags().await;
     let lags = lags.iter().map(|(node, lag)| (vec![("member", &**node)], lag.map_or(f64::NAN, |lag| lag as f64)));
