@@ -344,6 +344,8 @@ impl Admin {
     /// # Errors
     /// The node is not a member, or the metadata cannot be changed.
     pub async fn grow(&mut self, name: &str) -> Result<(), AdminError> {
+        // Outdated metadata can lack the node's shrink, and the command would then succeed without an effect.
+        self.check_metadata_lease().await.map_err(|reason| AdminError::Unavailable(reason.to_string()))?;
         let member = self.find_node(name)?.member;
         if StoredPlacement::read(self.node.directory()).shrunk.contains(&member) {
             let record = self.audit("node.grow", "", name);

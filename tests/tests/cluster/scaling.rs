@@ -1052,6 +1052,13 @@ fn concurrent_resets_keep_the_majority_of_a_shard_that_moves_slowly() {
 }
 
 #[test]
+fn grow_fails_on_a_node_without_a_majority() {
+    let mut cluster = start(3, "");
+    (1..3).for_each(|node| cluster.kill(node));
+    eventually("the command fails", || !cluster.node(0).ctl(&["grow", "a", "all"]).status.success());
+}
+
+#[test]
 fn a_shrunk_node_stays_shrunk_with_a_new_disk() {
     let mut cluster = start(4, FACTOR_3);
     await_placement(cluster.node(0), "abcd", 3);
