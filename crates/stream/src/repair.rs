@@ -194,7 +194,9 @@ impl Stream {
         Ok(chunks)
     }
 
-    /// What this replica can supply to another one that needs the chunks from `offset` on. Requests a repair if they are corrupt.
+    /// What this replica can supply to another one that needs the chunks from `offset` on.
+    ///
+    /// It requests no repair. A repair asks the other replicas, so replicas with the same corruption would trigger each other in a loop.
     ///
     /// # Errors
     /// The segment is temporarily unreadable.
@@ -222,7 +224,6 @@ impl Stream {
             // The chunk was written or repaired after the read above.
             return Ok(Supply::Unavailable);
         };
-        self.repairs.report(self.id, offset);
         if defect.is_unreadable && !is_loss_accepted {
             // From a replica that is catching up, any response would mean that it has no copy.
             return Err(io::Error::other("the disk cannot read the chunk"));

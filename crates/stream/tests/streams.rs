@@ -440,6 +440,17 @@ fn a_chunk_is_verified_on_every_read_also_by_the_run_that_wrote_it() {
 }
 
 #[test]
+fn a_request_for_a_corrupt_chunk_does_not_start_a_repair_attempt() {
+    let fs = SimFs::new(1);
+    let streams = open(&fs);
+    let stream = streams.of(7);
+    (0..3).for_each(|_| append(&stream, 10, 5));
+    corrupt(&fs, 15);
+    assert_eq!(stream.supply(10).expect("the disk works"), Supply::Corrupt(20));
+    assert!(streams.poll_corrupt(&mut Context::from_waker(Waker::noop())).is_pending());
+}
+
+#[test]
 fn every_kind_of_damage_is_repaired_from_another_replica() {
     let source = replica(&SimFs::new(2), 700);
     let damages: [fn(&SimFs, &Path); 5] = [

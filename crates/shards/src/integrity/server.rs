@@ -15,7 +15,7 @@ use stream::Supply;
 use tokio::sync::Semaphore;
 use topology::ShardId;
 
-use super::stream_repair::serve_chunks;
+use super::stream_repair::{record_defect, serve_chunks};
 use crate::context::blocking;
 use crate::fetch::protocol::{Data, Request, Response, Wanted};
 use crate::fetch::{replica_epoch, streams};
@@ -120,6 +120,10 @@ async fn read_chunks(shards: &Shards, shard_id: ShardId, id: QueueId, offset: u6
     }
     let Some(stream) = shards.store().streams().find(id.0) else { return Some(Supply::Unavailable) };
     let is_loss_accepted = stream.path_of(offset).is_some_and(|path| shards.integrity().is_loss_accepted(&path));
-    let supply = blocking(move || stream.supply_or_report_loss(offset, is_loss_accepted)).await;
+    let source = Arc::clone(&stream);
+    let supply = blocking(move || source.supply_or_report_loss(offset, is_loss_accepted)).await;
+    if matches!(supply, Ok(Supply::Corrupt(_)) | Err(_)) {
+        record_defect(shards, &stream, offset).await;
+    }
     supply.inspect_err(|error| tracing::debug!(%error, "cannot read stream chunks for another node")).ok()
 }

@@ -143,6 +143,15 @@ fn fetcher_of(shards: &Shards, id: QueueId) -> Option<Fetcher> {
     Some(Fetcher { context: Arc::clone(shards.context()), shard_id, index, preferred: None })
 }
 
+/// Records a defect that the request of another node has revealed. The task in `repair.rs` then retries the repair with a backoff,
+/// which further requests for that offset do not reset.
+pub(super) async fn record_defect(shards: &Shards, stream: &Arc<Stream>, offset: u64) {
+    if let Ok(Some(defect)) = blocking(stream, move |stream| stream.find_defect(offset)).await {
+        let (subject, path) = (Subject::Stream { id: stream.id(), offset }, stream.path_of(offset).unwrap_or_default());
+        shards.integrity().found(subject, path, &describe_chunk(defect.offset, defect.is_unreadable));
+    }
+}
+
 /// The detail of a finding in a stream.
 pub(crate) fn describe_chunk(offset: u64, is_unreadable: bool) -> String {
     match is_unreadable {
