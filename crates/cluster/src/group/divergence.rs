@@ -10,7 +10,7 @@ use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
 use storage::Index;
 
-use super::Group;
+use super::{Group, Position};
 use crate::event::{Fault, SnapshotId};
 use crate::member::MemberId;
 
@@ -164,5 +164,25 @@ impl Group {
     /// A candidate with another history gets no vote. If it won, the members that agree with each other would have to stop.
     pub(super) fn is_of_other_history(&self, request: &Message) -> bool {
         request.commit_term != 0 && self.conflicts(request.commit, request.commit_term)
+    }
+
+    /// Adds the last committed entry to the pre-vote responses in Raft's outbox, from position `first` on. Raft adds it only to a rejection.
+    ///
+    /// A voter cannot compare a candidate's commit index that exceeds its own, so the candidate compares the voter's.
+    pub(super) fn add_commit_to_pre_votes(&mut self, first: usize) {
+        let commit = self.committed();
+        let commit_term = self.raft.raft.raft_log.term(commit).unwrap_or(0);
+        for response in self.raft.raft.msgs.iter_mut().skip(first) {
+            if response.get_msg_type() == MessageType::MsgRequestPreVoteResponse {
+                (response.commit, response.commit_term) = (commit, commit_term);
+            }
+        }
+    }
+
+    /// Whether this log lacks an entry that the sender of a pre-vote response has committed. Within one history, such a candidate cannot
+    /// win. A candidate of another history can have a later last term, and its election would stop the majority.
+    pub(super) fn lacks_commit_of_voter(&self, response: &Message) -> bool {
+        let (index, term) = (response.commit, response.commit_term);
+        term != 0 && !self.may_have(Position { index, min_term: term, max_term: term })
     }
 }

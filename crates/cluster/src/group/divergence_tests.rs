@@ -1,12 +1,13 @@
-//! Acknowledgements between a leader and a follower whose committed log is longer.
+//! Acknowledgements and pre-votes between members whose committed logs differ.
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use raft::eraftpb::{EntryType, Message, MessageType};
+use raft::{CAMPAIGN_PRE_ELECTION, INVALID_ID, StateRole};
 use storage::{Entry, GroupId, Identity, Index, Log, LogOptions, Operation, SimFs, Submission, Term, Ticket};
 
-use super::{Group, Output, make_snapshot, raft_entry, replay_tests::Ignored};
+use super::{Group, Output, Position, TermStart, make_snapshot, raft_entry, replay_tests::Ignored};
 use crate::event::{Event, Fault, SnapshotId};
 use crate::{Config, Configuration, GroupStart, MemberId, PROPOSED_TAG};
 
@@ -150,4 +151,40 @@ fn a_new_leader_accepts_a_higher_commit_index_of_an_earlier_term() {
     leader.group.raft.raft.raft_log.committed = 5;
     leader.receive([response(MessageType::MsgAppendResponse, 10)]);
     assert_eq!(leader.group.matched(id(FOLLOWER)), Some(10));
+}
+
+#[test]
+fn a_candidate_ignores_the_pre_vote_of_a_voter_whose_committed_entry_it_lacks() {
+    use StateRole::{Candidate, PreCandidate};
+    for (last, is_compacted, voter_commit, role) in [
+        (40, false, 11, PreCandidate),
+        (40, true, 11, PreCandidate),
+        (10, false, 11, PreCandidate),
+        (40, false, 10, Candidate),
+        (40, true, 10, Candidate),
+    ] {
+        let (mut voter, mut candidate) = (Member::leader(), Member::open(FOLLOWER, last, is_compacted));
+        voter.group.raft.raft.raft_log.committed = voter_commit;
+        voter.group.step_down();
+        let raft = &mut candidate.group.raft.raft;
+        raft.become_follower(TERM + 1, INVALID_ID);
+        raft.campaign(CAMPAIGN_PRE_ELECTION);
+        let mut request = raft.msgs.drain(..).find(|request| request.to == id(LEADER).raw()).unwrap();
+        // The candidate's log ends in a later term than the voter's.
+        request.log_term = TERM + 1;
+        let responses = voter.receive([request]);
+        assert_eq!(Vec::from_iter(responses.iter().map(|response| response.reject)), [false]);
+        candidate.receive(responses);
+        assert_eq!(candidate.group.raft.raft.state, role, "{last} {is_compacted} {voter_commit}");
+    }
+}
+
+#[test]
+fn a_compacted_entry_is_compared_with_the_term_before_a_later_term_start() {
+    for (previous_term, term, may_have) in [(1, 1, true), (1, 2, false), (0, 2, true)] {
+        let mut member = Member::open(FOLLOWER, 40, true);
+        member.group.raft.mut_store().restart(40, 3);
+        member.group.add_term_start(TermStart { index: Index(20), term: Term(3), previous_term: Term(previous_term) });
+        assert_eq!(member.group.may_have(Position { index: 11, min_term: term, max_term: term }), may_have);
+    }
 }

@@ -378,6 +378,9 @@ impl Group {
                 self.resume_after_lost_probe(&message);
             }
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote if !self.may_vote(&message, now) => return,
+            MessageType::MsgRequestPreVoteResponse if !message.reject && self.lacks_commit_of_voter(&message) => return,
+            // Raft would advance the commit index in the middle of the campaign.
+            MessageType::MsgRequestPreVoteResponse if !message.reject => (message.commit, message.commit_term) = (0, 0),
             MessageType::MsgTimeoutNow if !self.accepts_transfer(&message) => return,
             _ => {}
         }
@@ -397,6 +400,9 @@ impl Group {
         let _ = self.raft.step(message);
         if let Some(limit) = limit {
             self.limit_acknowledgements(queued, limit);
+        }
+        if kind == MessageType::MsgRequestPreVote {
+            self.add_commit_to_pre_votes(queued);
         }
         self.raft.skip_bcast_commit(false);
         if let Some((leader, promise)) = heartbeat

@@ -62,6 +62,9 @@ impl Group {
         index <= self.last()
             && term_at(index).is_none_or(|term| term <= max_term)
             && term_at(index.max(self.compacted())).is_none_or(|term| term >= min_term)
-            && self.term_starts().iter().all(|start| start.index.0 > index || start.term.0 <= max_term)
+            && self.term_starts().iter().all(|start| match start.index.0 > index {
+                true => start.previous_term.0 == 0 || start.previous_term.0 >= min_term,
+                false => start.term.0 <= max_term,
+            })
     }
 }
