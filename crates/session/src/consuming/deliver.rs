@@ -139,7 +139,7 @@ impl Consuming {
             );
             return Err(Refusal::new(ReplyCode::ResourceLocked, text, operation).into());
         }
-        let holder = self.channel(number)?.holder.unwrap_or_else(|| self.new_consumer_number());
+        let holder = self.channel(number)?.holder.map_or_else(|| self.new_consumer_number(operation), Ok)?;
         self.channel(number)?.holder = Some(holder);
         let get = PendingGet {
             name: name.into(),

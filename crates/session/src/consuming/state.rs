@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Instant;
 
+use amqp::{MethodId, ReplyCode};
 use amqp10::filter::Filters;
 use inboxes::{ChannelDescription, ConsumerDescription, Limiter, ShardSlot};
 use queue::{Op, QueueId, SmallMap};
@@ -16,6 +17,9 @@ use super::unacked::UnackedTable;
 use crate::channels::{Pending, not_open};
 use crate::context::Context;
 use crate::error::Refusal;
+
+/// The most consumers that one connection can create in its lifetime. The higher numbers are reserved for shovels and message actions.
+const MAX_CONSUMER_NUMBER: u32 = queue::ConsumerId::SHOVEL - 1;
 
 /// The consuming state of a session. Its fields are private to this module's directory.
 #[derive(Debug, Default)]
@@ -71,9 +75,13 @@ impl Consuming {
     }
 
     /// A consumer number that the connection has never used.
-    pub(super) fn new_consumer_number(&mut self) -> u32 {
-        self.last_consumer = self.last_consumer.checked_add(1).expect("consumer numbers fit 32 bits");
-        self.last_consumer
+    pub(super) fn new_consumer_number(&mut self, operation: MethodId) -> Result<u32, Refusal> {
+        if self.last_consumer == MAX_CONSUMER_NUMBER {
+            let text = "too many consumers were created on this connection; open a new connection";
+            return Err(Refusal::new(ReplyCode::NotAllowed, text, operation));
+        }
+        self.last_consumer += 1;
+        Ok(self.last_consumer)
     }
 
     pub(super) fn remove_consumer(&mut self, number: u32) -> Option<Consumer> {
@@ -228,5 +236,17 @@ impl Consuming {
         let mut consumers: Vec<_> = self.consumers.iter().map(|(&local, consumer)| describe(local, consumer)).collect();
         consumers.sort_unstable_by_key(|consumer| consumer.local);
         consumers
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn consumer_numbers_end_before_the_reserved_ones() {
+        let mut consuming = Consuming { last_consumer: MAX_CONSUMER_NUMBER - 1, ..Consuming::default() };
+        assert_eq!(consuming.new_consumer_number(MethodId::BASIC_CONSUME).ok(), Some(MAX_CONSUMER_NUMBER));
+        assert!(consuming.new_consumer_number(MethodId::BASIC_CONSUME).is_err());
     }
 }

@@ -94,7 +94,7 @@ impl Consuming {
             refused(ReplyCode::PreconditionFailed, text)
         })?;
         let (prefetch, shared_prefetch) = (channel.prefetch, channel.limiter.as_deref().map_or(0, Limiter::limit));
-        let local = match self.new_consumer_number() {
+        let local = match self.new_consumer_number(MethodId::BASIC_CONSUME)? {
             // A number is never reused, so only the first consumer can have the reserved one.
             1 if record.durable && record.auto_delete && is_shovel(cx, &spec) => ConsumerId::SHOVEL,
             local => local,
