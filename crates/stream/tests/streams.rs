@@ -872,7 +872,7 @@ fn a_start_that_a_catch_up_has_deleted_is_repaired() {
         assert!(stream.repair_start_from(0) && stream.has_lost_start(0));
         let mut defect = stream.find_defect(0).expect("the disk works").expect("the start is missing");
         let chunks = |offset| source.intact_chunks(offset).expect("the disk works");
-        while let stream::Patched::UpTo(rest) = stream.patch(defect, &chunks(defect.offset)).expect("the disk works") {
+        while let Patched::UpTo(rest) = stream.patch(defect, &chunks(defect.offset)).expect("the disk works") {
             defect = rest;
         }
         assert!(from(&stream, OffsetSpec::First).into_iter().eq(0..600));
