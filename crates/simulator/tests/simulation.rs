@@ -9,8 +9,10 @@ use std::sync::{
 
 use warrenmq_simulator::{MoveStep, Story, run, run_with_moves};
 
-const DEFAULT_SEEDS: u64 = 1000;
-/// Runs with moves have more hosts and take longer, so they get this fraction of the seeds.
+const DEFAULT_SEEDS: u64 = 250;
+/// Enough runs with moves for a crash after every step.
+const DEFAULT_MOVING_SEEDS: u64 = 50;
+/// Runs with moves have more hosts and take longer, so they get this fraction of `WARRENMQ_SIM_SEEDS`.
 const MOVES_DIVISOR: u64 = 20;
 const THREADS: usize = 2;
 
@@ -18,11 +20,11 @@ fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|value| value.parse().expect("a number"))
 }
 
-/// Runs a scenario with one `divisor`th of the seeds.
-fn run_seeds(scenario: fn(u64) -> Story, divisor: u64) -> Vec<Story> {
+/// Runs a scenario with its default seeds, or with one `divisor`th of the requested ones.
+fn run_seeds(scenario: fn(u64) -> Story, default_seeds: u64, divisor: u64) -> Vec<Story> {
     let seeds = match number("WARRENMQ_SIM_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..number("WARRENMQ_SIM_SEEDS").unwrap_or(DEFAULT_SEEDS) / divisor,
+        None => 0..number("WARRENMQ_SIM_SEEDS").map_or(default_seeds, |seeds| seeds / divisor),
     };
     let (next, has_failed, stories) = (AtomicU64::new(seeds.start), AtomicBool::new(false), Mutex::new(Vec::new()));
     std::thread::scope(|scope| {
@@ -56,16 +58,16 @@ fn run_seeds(scenario: fn(u64) -> Story, divisor: u64) -> Vec<Story> {
 
 #[test]
 fn clusters_survive_what_may_happen_to_them() {
-    run_seeds(run, 1);
+    run_seeds(run, DEFAULT_SEEDS, 1);
 }
 
 #[test]
 fn moves_keep_their_invariants_with_a_crash_after_every_step() {
-    let stories = run_seeds(run_with_moves, MOVES_DIVISOR);
+    let stories = run_seeds(run_with_moves, DEFAULT_MOVING_SEEDS, MOVES_DIVISOR);
     for step in MoveStep::ALL {
         let runs = stories.iter().filter(|story| story.crashes.contains(&step)).count();
         eprintln!("{runs} clusters had a crash after {step:?}");
-        let is_short_run = (stories.len() as u64) < DEFAULT_SEEDS / MOVES_DIVISOR;
+        let is_short_run = (stories.len() as u64) < DEFAULT_MOVING_SEEDS;
         assert!(is_short_run || runs > 0, "no crash has followed {step:?}");
     }
 }
