@@ -666,3 +666,22 @@ fn a_node_that_has_missed_recorded_elections_catches_up() {
     let log = cluster.node(0).log();
     assert!(!log.contains("cannot read the record of earlier elections"), "{log}");
 }
+
+/// Node `c` was killed during a catch-up that had deleted the expired segments of `s`. The last message of that stream has offset 79.
+#[test]
+fn a_catch_up_with_early_deletions_continues() {
+    let marker = |data_dir: &Path| {
+        let mut files = fs::read_dir(data_dir).expect("the data directory is readable").flatten();
+        files.any(|file| file.file_name().to_string_lossy().contains(".deleted-"))
+    };
+    let cluster = Cluster::start_as(WITH_STREAMS, |number, setup| {
+        let data_dir = setup.data_dir.as_ref().expect("each node has a directory");
+        unpack("early-deletions", NAMES[number], data_dir);
+        assert_eq!(marker(data_dir), number == 2);
+    });
+    cluster.is_whole();
+    eventually("the marker is removed", || !marker(&cluster.node(2).data_dir()));
+    let mut client = StreamClient::open(cluster.node(2));
+    client.subscribe(0, "s", OffsetSpec::Offset(50), 100, &[]);
+    assert!(client.messages(30).iter().map(|(offset, _)| *offset).eq(50..80));
+}
