@@ -655,23 +655,22 @@ fn added_shards_elect_a_leader_if_most_voters_are_restored_from_older_copies() {
     assert_all_have(cluster.node(1), 14, &["first"]);
 }
 
-fn has_metrics(node: &Node, lines: &[&str]) -> bool {
+/// Whether a sample that starts with `prefix` has this value.
+fn has_metric(node: &Node, prefix: &str, value: &str) -> bool {
     let metrics = Http::told(node, "metrics for Prometheus").ask("GET", "/metrics", "").body;
-    lines.iter().all(|expected| metrics.lines().any(|line| line == *expected))
+    metrics.lines().any(|line| line.starts_with(prefix) && line.split(' ').next_back() == Some(value))
 }
 
 #[test]
 fn the_metrics_identify_a_standby_and_report_its_connection() {
+    let connected = r#"warrenmq_standby_connected{member="d"#;
     let mut cluster = start(3, WITH_METRICS);
     join(&mut cluster, "d", &format!("cluster.standby = true\n{WITH_METRICS}"), 0);
-    eventually("the standby identifies itself", || has_metrics(cluster.node(3), &["warrenmq_standby 1"]));
-    eventually("a voter reports the connection", || {
-        has_metrics(cluster.node(0), &["warrenmq_standby 0", r#"warrenmq_standby_connected{member="d"} 1"#])
-    });
+    eventually("the standby identifies itself", || has_metric(cluster.node(3), "warrenmq_standby ", "1"));
+    eventually("a voter reports the connection", || has_metric(cluster.node(0), connected, "1"));
+    assert!(has_metric(cluster.node(0), "warrenmq_standby ", "0"));
     cluster.kill(3);
-    eventually("a voter reports the disconnection", || {
-        has_metrics(cluster.node(0), &[r#"warrenmq_standby_connected{member="d"} 0"#])
-    });
+    eventually("a voter reports the disconnection", || has_metric(cluster.node(0), connected, "0"));
 }
 
 #[test]
