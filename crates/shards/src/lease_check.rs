@@ -21,7 +21,7 @@ pub struct LeaseCheck<P = ()> {
     request: Option<(Arc<ConnectionHandle>, P)>,
 }
 
-impl<P: Copy> LeaseCheck<P> {
+impl<P: Clone> LeaseCheck<P> {
     /// The position as of which the metadata is current: `now` under a valid lease, or else the position of an answered request.
     ///
     /// After `None`, call it again when [`Self::poll_response`] is ready.
@@ -45,7 +45,7 @@ impl<P: Copy> LeaseCheck<P> {
     /// Waits for a result of [`Self::current_as_of`]. It is cancellation safe.
     pub async fn wait(&mut self, metadata: &MetadataHandle, now: P) -> P {
         loop {
-            if let Some(position) = self.current_as_of(metadata, now) {
+            if let Some(position) = self.current_as_of(metadata, now.clone()) {
                 return position;
             }
             poll_fn(|context| self.poll_response(context)).await;

@@ -13,8 +13,17 @@ impl Stream {
     /// # Errors
     /// The disk cannot be read.
     pub fn retain(&self, now_ms: u64) -> io::Result<usize> {
+        self.retain_as_of(now_ms, u64::MAX)
+    }
+
+    /// Applies the limits as of an earlier time, at which the stream ended at `end_offset`. A segment that has grown since then does not
+    /// count towards the size limit.
+    ///
+    /// # Errors
+    /// The disk cannot be read.
+    pub fn retain_as_of(&self, time_ms: u64, end_offset: u64) -> io::Result<usize> {
         let mut deleted = 0;
-        while let Some(oldest) = self.oldest_beyond_limits(now_ms)? {
+        while let Some(oldest) = self.oldest_beyond_limits(time_ms, end_offset)? {
             deleted += usize::from(self.delete_oldest(&oldest));
         }
         Ok(deleted)
@@ -25,13 +34,15 @@ impl Stream {
         std::mem::take(&mut self.view.lock().has_new_segment)
     }
 
-    fn oldest_beyond_limits(&self, now_ms: u64) -> io::Result<Option<Segment>> {
+    fn oldest_beyond_limits(&self, now_ms: u64, end_offset: u64) -> io::Result<Option<Segment>> {
         let (oldest, next, bytes, Settings { segment_bytes, max_bytes, max_age_ms, .. }) = {
             let view = self.view.lock();
             if !view.may_shrink() {
                 return Ok(None);
             }
-            let bytes: u64 = view.segments.iter().map(|segment| segment.bytes).sum();
+            let ends = view.segments.iter().skip(1).map(Segment::first_offset).chain([view.next_offset]);
+            let counted = view.segments.iter().zip(ends).filter(|(_, end)| *end <= end_offset);
+            let bytes: u64 = counted.map(|(segment, _)| segment.bytes).sum();
             (view.segments[0].clone(), view.segments[1].clone(), bytes, view.settings)
         };
         let exceeded_bytes = max_bytes.filter(|max_bytes| bytes > *max_bytes);
@@ -46,7 +57,7 @@ impl Stream {
         // later segments hold as much as retention would have kept with segments of the configured size.
         let is_oversized = last.position > FIRST_CHUNK && last.position >= segment_bytes;
         let regular_bytes = segment_bytes.saturating_add(oldest.bytes.saturating_sub(last.position));
-        let rest_suffices = |max_bytes| (bytes - oldest.bytes).saturating_add(regular_bytes) > max_bytes;
+        let rest_suffices = |max_bytes| bytes.saturating_sub(oldest.bytes).saturating_add(regular_bytes) > max_bytes;
         let is_too_much = exceeded_bytes.is_some_and(|max_bytes| !is_oversized || rest_suffices(max_bytes));
         let written_ms = u64::try_from(last.timestamp_ms).unwrap_or(0);
         let is_too_old = max_age_ms.is_some_and(|max_age_ms| written_ms < now_ms.saturating_sub(max_age_ms));

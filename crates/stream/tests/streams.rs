@@ -181,6 +181,26 @@ fn the_oldest_segments_go_when_there_is_too_much_or_they_are_too_old() {
 }
 
 #[test]
+fn retention_as_of_an_earlier_position_does_not_count_later_messages() {
+    let streams = open(&SimFs::new(1));
+    let stream = streams.of(7);
+    stream.configure(Settings { max_bytes: Some(1500), ..small_segments() });
+    let (mut first_offset, mut ends) = (0, vec![0]);
+    for chunk in 0..80 {
+        append(&stream, 3, 1000 + chunk);
+        ends.push(stream.status().next_offset);
+    }
+    for end_offset in ends {
+        stream.retain_as_of(0, end_offset).expect("the disk works");
+        let first = stream.status().first_offset;
+        assert!(first == first_offset || first + 3 < end_offset, "{first} as of {end_offset}");
+        assert!(end_offset - first < 60, "{first} as of {end_offset}");
+        first_offset = first;
+    }
+    assert!(stream.status().bytes <= 1500);
+}
+
+#[test]
 fn after_a_power_failure_a_stream_is_as_its_state_says_and_goes_on_to_the_same_offsets() {
     for seed in 0..300 {
         let fs = SimFs::new(seed);

@@ -1,5 +1,6 @@
 //! The task that applies stream retention.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,6 +12,13 @@ use crate::lease_check::LeaseCheck;
 
 /// How often retention is applied. A new segment also triggers it.
 const RETENTION_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A cluster time, and where the streams with limits ended at that time.
+#[derive(Debug, Default)]
+struct Position {
+    time_ms: u64,
+    end_offsets: BTreeMap<u64, u64>,
+}
 
 /// Deletes expired segments, closes excess files, and writes the chunks that had to wait. Runs for as long as the node does.
 pub async fn keep_streams(context: Arc<ShardContext>) {
@@ -26,18 +34,18 @@ pub async fn keep_streams(context: Arc<ShardContext>) {
         if streams.is_empty() {
             continue;
         }
-        let mut bounded: Vec<_> = streams.into_iter().filter(is_bounded).collect();
+        let bounded: Vec<_> = streams.into_iter().filter(is_bounded).collect();
         // Not even a full disk justifies deleting messages under a limit that may have been raised.
-        let as_of_ms = if bounded.is_empty() { None } else { policies_as_of_ms(&context, &mut lease).await };
-        // An expired lease does not cover the later publishes that may have exceeded a size limit.
-        if as_of_ms.is_some() && !context.metadata().is_up_to_date() {
-            bounded.retain(|stream| stream.settings().max_bytes.is_none());
-        }
+        let as_of = if bounded.is_empty() { None } else { policies_as_of(&context, &mut lease, &bounded).await };
+        let has_valid_lease = context.metadata().is_up_to_date();
         let context = Arc::clone(&context);
         blocking(move || {
             for stream in bounded {
-                let Some(as_of_ms) = as_of_ms else { break };
-                match stream.retain(as_of_ms) {
+                let Some(as_of) = &as_of else { break };
+                // An expired lease does not cover the publishes that followed its request.
+                let end_offset =
+                    if has_valid_lease { u64::MAX } else { as_of.end_offsets.get(&stream.id()).copied().unwrap_or(0) };
+                match stream.retain_as_of(as_of.time_ms, end_offset) {
                     Ok(0) => {}
                     Ok(segments) => tracing::debug!(?stream, segments, "stream retention deleted the oldest segments"),
                     Err(error) => {
@@ -55,12 +63,18 @@ pub async fn keep_streams(context: Arc<ShardContext>) {
     }
 }
 
-/// The cluster time as of which this node's retention limits are known to be current.
-async fn policies_as_of_ms(context: &ShardContext, lease: &mut LeaseCheck<u64>) -> Option<u64> {
+/// The position as of which this node's retention limits are known to be current.
+async fn policies_as_of(
+    context: &ShardContext,
+    lease: &mut LeaseCheck<Arc<Position>>,
+    streams: &[Arc<Stream>],
+) -> Option<Arc<Position>> {
     if !context.directory().knows_metadata() {
         return None;
     }
-    tokio::time::timeout(RETENTION_INTERVAL, lease.wait(context.metadata(), clock::now_ms())).await.ok()
+    let end_offsets = streams.iter().map(|stream| (stream.id(), stream.status().next_offset)).collect();
+    let now = Arc::new(Position { time_ms: clock::now_ms(), end_offsets });
+    tokio::time::timeout(RETENTION_INTERVAL, lease.wait(context.metadata(), now)).await.ok()
 }
 
 fn write_unwritten(context: &ShardContext) {
