@@ -1,4 +1,4 @@
-//! Browsing a stream: a page of its messages from any offset or time on. A node without a replica asks one that has it.
+//! Browsing a stream: a page of its messages from any offset or time on.
 
 use std::sync::Arc;
 
@@ -18,24 +18,28 @@ impl Admin {
     /// The offsets of a stream's oldest message and of its next one. Returns `None` for a queue.
     ///
     /// # Errors
-    /// The virtual host or the queue does not exist, or no replica responds.
+    /// The virtual host or the queue does not exist, or no current replica responds.
     pub async fn stream_offsets(&self, vhost: &str, name: &str) -> Result<Option<(u64, u64)>, AdminError> {
         let record = self.find_queue(vhost, name)?;
         if record.kind != QueueKind::Stream {
             return Ok(None);
         }
-        let status = self.stream_status(&record).await?;
-        Ok(Some((status.first_offset, status.next_offset)))
+        let local_read = async { Ok(self.local_stream_offsets(&record)) };
+        self.read_current(&record, StreamQuery::Offsets, |it| serde_json::from_value(it).ok(), local_read)
+            .await
+            .map(Some)
+    }
+
+    pub(crate) fn local_stream_offsets(&self, record: &QueueRecord) -> (u64, u64) {
+        let status = self.node.shards().stream(record).status();
+        (status.first_offset, status.next_offset)
     }
 
     /// A page of a stream's messages: sequences are offsets. One that may only be so old begins where that is, without a look at what is before.
     pub(crate) async fn browse_stream(&self, record: &QueueRecord, browse: &Browse) -> Result<Page, AdminError> {
-        if self.node.shards().is_remote_stream(record) {
-            let Browse { from, count, payload_bytes, .. } = *browse;
-            let query = StreamQuery::Browse { from, count, payload_bytes, filter: browse.filter.to_json() };
-            return self.ask_replica(record, query, |page| page_from_json(&page)).await;
-        }
-        self.browse_local_stream(record, browse).await
+        let Browse { from, count, payload_bytes, .. } = *browse;
+        let query = StreamQuery::Browse { from, count, payload_bytes, filter: browse.filter.to_json() };
+        self.read_current(record, query, |page| page_from_json(&page), self.browse_local_stream(record, browse)).await
     }
 
     pub(crate) async fn browse_local_stream(&self, record: &QueueRecord, browse: &Browse) -> Result<Page, AdminError> {

@@ -1,12 +1,16 @@
-//! Administrative reads of a stream of which this node has no replica. A replica runs the read and returns its result.
+//! Administrative reads of a stream. A result reflects everything that was confirmed before the request.
+//!
+//! A node that does not lead the stream's shard sends the read to the leader, and then to the other replicas. Its own replica comes last.
+//! Every replica passes a read barrier before it reads. A leader with a lease usually needs no log entry for that.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use inboxes::FeatureLevel;
 use queue::QueueId;
 use replication::PeerRequest;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 use stream::Status;
 use topology::QueueRecord;
 
@@ -15,8 +19,12 @@ use crate::message_filter::MessageFilter;
 use crate::request::Request;
 use crate::{Admin, AdminError, Browse, Stretch};
 
-/// How long a replica may take to start its response. It exceeds the time limit of a page.
+/// How long a replica may take to start its response. It exceeds the time limits of a read barrier and a page together.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a replica waits for its read barrier when another node asks. That node can then ask the next replica.
+const REMOTE_BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long this node's replica waits for its read barrier. No other replica is left to ask, so the time includes an election.
+const LOCAL_BARRIER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A read of a stream. The response is `null` if the node has no current replica, or cannot read it.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -26,6 +34,7 @@ pub(crate) enum StreamQuery {
     Export(Stretch),
     Tracking,
     FirstTimestamp,
+    Offsets,
 }
 
 fn no_replica(record: &QueueRecord) -> AdminError {
@@ -35,8 +44,52 @@ fn no_replica(record: &QueueRecord) -> AdminError {
     ))
 }
 
+fn outdated_replica(record: &QueueRecord) -> AdminError {
+    AdminError::Unavailable(format!(
+        "cannot read the current state of stream '{}': this node is catching up or cannot reach a majority of the replicas; \
+         'export_stream --local' exports this node's replica, which can be incomplete",
+        record.name
+    ))
+}
+
 impl Admin {
-    /// The size and offsets of a stream, wherever it is stored.
+    /// Reads a stream from a replica that has everything that was confirmed before the call. `local_read` is `query` on this node's
+    /// replica. It must not read before it is polled.
+    pub(crate) async fn read_current<T>(
+        &self,
+        record: &QueueRecord,
+        query: StreamQuery,
+        decode: impl Fn(Value) -> Option<T>,
+        local_read: impl Future<Output = Result<T, AdminError>>,
+    ) -> Result<T, AdminError> {
+        let has_replica = || !self.node.shards().is_remote_stream(record);
+        let leader = record.location.shard().and_then(|shard| self.node.groups().leader(shard));
+        if leader != Some(self.node.peers().me()) {
+            let response = self.ask_replica(record, query, decode).await;
+            if response.is_ok() || !has_replica() {
+                return response;
+            }
+        }
+        if !self.pass_read_barrier(record, LOCAL_BARRIER_TIMEOUT).await {
+            return Err(outdated_replica(record));
+        }
+        let result = local_read.await?;
+        // A replica that has closed meanwhile has no data.
+        has_replica().then_some(result).ok_or_else(|| no_replica(record))
+    }
+
+    /// Waits until this node's replica of a stream has applied everything that was confirmed before the call. Returns `false` on timeout.
+    async fn pass_read_barrier(&self, record: &QueueRecord, timeout: Duration) -> bool {
+        let shards = self.node.shards();
+        let Some(shard) = record.location.shard().filter(|shard| !shards.is_current_leader(*shard)) else {
+            return true;
+        };
+        let shard_ids = [shard];
+        let barrier = shards.read_barrier(&shard_ids, || self.node.connections().new_id());
+        tokio::time::timeout(timeout, barrier).await.unwrap_or(false)
+    }
+
+    /// The size and offsets of a stream, wherever it is stored. The caller passes a read barrier first.
     pub(crate) async fn stream_status(&self, record: &Arc<QueueRecord>) -> Result<Status, AdminError> {
         shards::status_of_stream(self.node.shards().context(), record).await.ok_or_else(|| no_replica(record))
     }
@@ -50,7 +103,10 @@ impl Admin {
     ) -> Result<T, AdminError> {
         let request = PeerRequest::Admin(Request::ReadStream { stream: record.id.0, query }.encode());
         let replicas = record.location.shard().map(|shard| self.node.shards().connected_replicas(shard));
-        for replica in replicas.unwrap_or_default() {
+        let mut replicas = replicas.unwrap_or_default();
+        // Earlier releases do not know the request.
+        replicas.retain(|replica| self.node.peers().peer_supports(*replica, FeatureLevel::PARTIAL_REPLICATION));
+        for replica in replicas {
             let response = self.node.peers().request_data(replica, request.clone(), RESPONSE_TIMEOUT).await;
             let response = response.and_then(|bytes| serde_json::from_slice::<Value>(&bytes).ok());
             if let Some(result) = response.filter(|it| !it.is_null()).and_then(&decode) {
@@ -63,6 +119,10 @@ impl Admin {
     pub(crate) async fn answer_stream_query(&self, stream: u64, query: StreamQuery) -> Option<Value> {
         let is_local = |record: &QueueRecord| record.id.is_stream() && !self.node.shards().is_remote_stream(record);
         let record = self.node.directory().queue_record(QueueId(stream)).filter(|record| is_local(record))?;
+        // The first timestamp is a statistic, which is also shown without a majority.
+        if query != StreamQuery::FirstTimestamp && !self.pass_read_barrier(&record, REMOTE_BARRIER_TIMEOUT).await {
+            return None;
+        }
         let response = match query {
             StreamQuery::Browse { from, count, payload_bytes, filter } => {
                 let filter = MessageFilter::read(filter.as_object()?).ok()?;
@@ -73,6 +133,7 @@ impl Admin {
             StreamQuery::Export(stretch) => {
                 serde_json::to_value(self.local_stream_page(&record, stretch).await.ok()?).ok()?
             }
+            StreamQuery::Offsets => json!(self.local_stream_offsets(&record)),
             StreamQuery::Tracking => self.local_tracking(&record),
             StreamQuery::FirstTimestamp => self.local_first_timestamp_ms(&record).await.ok()?.into(),
         };

@@ -1,4 +1,4 @@
-//! Exports the messages of a stream page by page. A node without a replica asks one that has it.
+//! Exports the messages of a stream page by page.
 
 use std::sync::Arc;
 
@@ -70,25 +70,32 @@ pub struct StreamPage {
 }
 
 impl Admin {
-    /// A page of a stream's messages.
+    /// A page of a stream's messages. With `is_local`, it comes from this node's replica, which can lack confirmed messages.
     ///
     /// # Errors
-    /// There is no such stream, or the disk cannot be read.
-    pub async fn stream_page(&self, vhost: &str, name: &str, stretch: Stretch) -> Result<StreamPage, AdminError> {
+    /// There is no such stream, no suitable replica responds, or the disk cannot be read.
+    pub async fn stream_page(
+        &self,
+        vhost: &str,
+        name: &str,
+        stretch: Stretch,
+        is_local: bool,
+    ) -> Result<StreamPage, AdminError> {
         let record = self.find_queue(vhost, name)?;
         if record.kind != QueueKind::Stream {
             return Err(no_queue(vhost, name));
         }
-        let page = match self.node.shards().is_remote_stream(&record) {
-            true => {
-                self.ask_replica(&record, StreamQuery::Export(stretch), |it| serde_json::from_value(it).ok()).await?
-            }
-            // The stream may have been deleted during the read.
-            false => self
-                .local_stream_page(&record, stretch)
+        let local_read = self.local_stream_page(&record, stretch);
+        let page = if !is_local {
+            self.read_current(&record, StreamQuery::Export(stretch), |it| serde_json::from_value(it).ok(), local_read)
                 .await
-                .map_err(|error| self.find_queue(vhost, name).err().unwrap_or(error))?,
+        } else if self.node.shards().table().is_stored_locally(record.location) {
+            local_read.await
+        } else {
+            Err(AdminError::Unavailable(format!("this node has no replica of stream '{name}'")))
         };
+        // The stream may have been deleted during the read.
+        let page = page.map_err(|error| self.find_queue(vhost, name).err().unwrap_or(error))?;
         self.audit("stream.export", vhost, &record.name).with("messages", page.messages.len()).succeeded();
         Ok(page)
     }

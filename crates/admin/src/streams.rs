@@ -60,16 +60,13 @@ impl Admin {
     /// What a stream remembers: `offsets` of consumers, and last publishing ids of `writers`, by reference.
     ///
     /// # Errors
-    /// There is no such stream.
+    /// There is no such stream, or no current replica responds.
     pub async fn stream_tracking(&self, vhost: &str, name: &str) -> Result<Value, AdminError> {
         self.tracking_of(&*self.find_stream(vhost, name)?).await
     }
 
     pub(crate) async fn tracking_of(&self, record: &QueueRecord) -> Result<Value, AdminError> {
-        match self.node.shards().is_remote_stream(record) {
-            true => self.ask_replica(record, StreamQuery::Tracking, Some).await,
-            false => Ok(self.local_tracking(record)),
-        }
+        self.read_current(record, StreamQuery::Tracking, Some, async { Ok(self.local_tracking(record)) }).await
     }
 
     pub(crate) fn local_tracking(&self, record: &QueueRecord) -> Value {

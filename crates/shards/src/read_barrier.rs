@@ -31,7 +31,7 @@ impl Shards {
     }
 
     /// Whether this node leads a shard and has applied all committed entries. A new leader can still be applying its predecessor's.
-    pub(crate) fn is_current_leader(&self, id: ShardId) -> bool {
+    pub fn is_current_leader(&self, id: ShardId) -> bool {
         let groups = self.groups();
         groups.has_lease(shard_group(id)) && groups.status(id).is_some_and(|view| view.applied >= view.committed)
     }

@@ -11,10 +11,11 @@ use rustix::process::Signal;
 use stream_protocol::answer::Answer;
 use stream_protocol::request::{Call, OffsetSpec};
 use warrenmq_tests::cluster::Cluster;
+use warrenmq_tests::http::WITH_API;
 use warrenmq_tests::methods::{ack, consume, publish, qos, queue_declare, table, text};
 use warrenmq_tests::stream::{StreamClient, WITH_STREAMS};
 use warrenmq_tests::wire::Next;
-use warrenmq_tests::{Node, Wire, With, eventually};
+use warrenmq_tests::{Http, Node, Wire, With, eventually};
 
 fn stream(name: &str) -> queue::Declare {
     let small = AMQPValue::LongLongInt(50_000);
@@ -117,8 +118,8 @@ fn a_follower_answers_with_what_the_leader_has_taken() {
 }
 
 #[test]
-fn a_lagging_follower_answers_with_the_numbers_of_the_leader_during_a_disk_alarm() {
-    let mut cluster = Cluster::start_with(&format!("{WITH_STREAMS}catch_up.max_rate = 1KiB\n"));
+fn a_lagging_follower_returns_current_data_to_operators_and_during_a_disk_alarm() {
+    let mut cluster = Cluster::start_with(&format!("{WITH_API}{WITH_STREAMS}catch_up.max_rate = 1KiB\n"));
     let mut client = StreamClient::open(cluster.node(0));
     client.create("s");
     cluster.is_whole();
@@ -129,11 +130,37 @@ fn a_lagging_follower_answers_with_the_numbers_of_the_leader_during_a_disk_alarm
     client.store_offset("app", "s", 5);
     client.publish(1, &[(41, "m")]);
     cluster.start_one(2);
+    assert_eq!(cluster.node(2).ctl_ok(&["export_stream", "s", "--from", "39"]).lines().count(), 2);
+    let http = Http::of(cluster.node(2));
+    let page = http.get("/api/queues/%2F/s/messages?from=-1");
+    assert_eq!((page["messages"][0]["sequence"].as_u64(), page["end"].as_u64()), (Some(40), Some(41)));
+    assert_eq!(http.get("/api/stream/%2F/s/tracking")["offsets"]["app"], 5);
     cluster.node(2).ctl_ok(&["set_disk_free_limit", "1000000GB"]);
     eventually("the alarm is set", || !cluster.node(2).ctl(&["check_local_alarms"]).status.success());
     let mut client = StreamClient::open(cluster.node(2));
     assert_eq!(client.number(&Call::QueryPublisherSequence { reference: "p", stream: "s" }), 41);
     assert_eq!(client.number(&Call::QueryOffset { reference: "app", stream: "s" }), 5);
+}
+
+#[test]
+fn without_a_majority_only_a_local_export_succeeds_and_it_warns() {
+    let mut cluster = Cluster::start_with(WITH_STREAMS);
+    let mut client = StreamClient::open(cluster.node(0));
+    client.create("s");
+    client.publisher(1, "", "s");
+    client.publish(1, &[(1, "m")]);
+    assert_eq!(copy(cluster.node(0), "s", 1).len(), 1);
+    cluster.kill(1);
+    cluster.kill(2);
+    // A leader serves reads until its lease expires.
+    eventually("the export fails", || {
+        let output = cluster.node(0).ctl(&["export_stream", "s"]);
+        !output.status.success() && String::from_utf8_lossy(&output.stderr).contains("cannot reach a majority")
+    });
+    let output = cluster.node(0).ctl(&["export_stream", "s", "--local"]);
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(String::from_utf8_lossy(&output.stdout).lines().count(), 1);
+    assert!(String::from_utf8_lossy(&output.stderr).contains("can be incomplete"), "{output:?}");
 }
 
 #[test]

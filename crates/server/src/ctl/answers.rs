@@ -125,7 +125,13 @@ impl Request {
 /// # Errors
 /// What the client is told.
 pub(super) async fn answer(app: &App, mut admin: Admin, request: &Request) -> Result<Answer, Refusal> {
-    if request.command.starts_with("list_") || matches!(&*request.command, "export_definitions" | "authenticate_user") {
+    // With outdated metadata, a read can find a deleted stream in place of a new one with the same name.
+    let reads_messages = matches!(&*request.command, "export_stream" | "browse_messages" | "peek" | "reset_offset")
+        || request.has("tracking");
+    if reads_messages
+        || request.command.starts_with("list_")
+        || matches!(&*request.command, "export_definitions" | "authenticate_user")
+    {
         app.broker.node().catch_up(CATCH_UP_TIMEOUT).await;
     }
     match request.command.as_str() {

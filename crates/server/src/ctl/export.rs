@@ -7,12 +7,15 @@ use serde_json::{Value, json};
 
 use super::client::Node;
 use super::exit;
-use super::outcome::Outcome;
+use super::outcome::{Outcome, print};
 use super::output::Call;
 
 impl Call<'_> {
     /// Writes messages of a stream to standard output, each as a line of JSON.
     pub(super) fn export_stream(&self, node: &Node, patience: Option<Duration>) -> Outcome {
+        if self.line.has("local") {
+            print("", "Warning: --local reads only this node's replica. The export can be incomplete.\n");
+        }
         let mut options = json!(self.line.options);
         let mut left = self.line.option("count").and_then(|text| text.parse::<u64>().ok());
         loop {

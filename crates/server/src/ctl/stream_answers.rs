@@ -38,7 +38,7 @@ pub(super) async fn answer(admin: &mut Admin, request: &Request) -> Result<Answe
             return Ok(Answer::Done);
         }
         "export_stream" => {
-            let page = admin.stream_page(vhost, request.argument(0)?, stretch(request)?).await?;
+            let page = admin.stream_page(vhost, request.argument(0)?, stretch(request)?, request.has("local")).await?;
             return Ok(Answer::Value(json!({"messages": page.messages, "next": page.next, "last": page.last})));
         }
         "stream_status" if request.has("tracking") => {

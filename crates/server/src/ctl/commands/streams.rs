@@ -16,11 +16,12 @@ const STREAMS: &[Command] = &[
     ),
     query(
         "export_stream",
-        "[-p <vhost>] <stream> [--from first|last|<offset>|<time>|<age>] [--to <offset>|<time>|<age>] [--count <n>]",
+        "[-p <vhost>] <stream> [--from first|last|<offset>|<time>|<age>] [--to <offset>|<time>|<age>] [--count <n>] \
+         [--local]",
         1,
         1,
         "Writes a stream's messages to standard output as JSON lines. Times look like 2026-01-31T12:00:00Z, and ages \
-         like 10m, 1h or 7D",
+         like 10m, 1h or 7D. --local reads this node's replica without a majority, and can miss confirmed messages",
         "",
     ),
     query(
