@@ -1,6 +1,7 @@
 //! Multiplexes several traffic classes over one stream. The sender splits a message into fragments of at most 256 KiB, and selects a
 //! class before each fragment. A heartbeat therefore waits for at most one fragment, regardless of the backlog.
-//! Messages of one class stay in order, except that one with priority overtakes those that have not started.
+//! Messages of one class stay in order, except that one with priority overtakes those that have not started. While messages of both
+//! kinds are queued, each kind gets half of the bytes of the class.
 //!
 //! | bytes | field of a fragment |
 //! |---|---|
@@ -26,8 +27,13 @@ const HEADER_BYTES: usize = 12;
 /// The read size at a fragment boundary. It covers many small messages, and limits the copied part of a large one.
 const READ_BYTES: usize = 16 << 10;
 
-/// The fragments that each class may send per scheduling round. The control class has strict priority.
+/// The fragments that each class may send per scheduling round. The control class has strict priority, because its messages are
+/// small and carry no client data.
 const WEIGHTS: [u32; 4] = [u32::MAX, 8, 8, 1];
+
+/// How far the messages with priority may exceed their share of a class. It lets a burst of declarations pass together, and delays the
+/// other messages by 50 ms at 10 Mbit/s.
+const PRIORITY_BURST_BYTES: i64 = 64 << 10;
 
 /// The limit of queued bytes per class. The outbox rejects further messages, and their senders must retry.
 #[derive(Clone, Copy, Debug)]
@@ -49,10 +55,14 @@ pub struct Outbox {
 
 #[derive(Debug, Default)]
 struct Lane {
+    /// The messages without priority.
     messages: VecDeque<VecDeque<Bytes>>,
-    /// The first of `messages` is partly sent. The receiver assembles one message per class, so no other can overtake it.
-    is_mid_message: bool,
-    /// The messages with priority. Each moves to the front of `messages` when it starts.
+    /// Whether the partly sent message has priority, if there is one. The receiver assembles one message per class, so no other can
+    /// overtake it.
+    partial_has_priority: Option<bool>,
+    /// The bytes sent with priority minus those sent without, since one of the two queues was last empty.
+    priority_lead: i64,
+    /// The messages with priority.
     priority_messages: VecDeque<VecDeque<Bytes>>,
     /// The bytes in `priority_messages`. The limit of the class applies to them separately.
     priority_bytes: usize,
@@ -62,6 +72,26 @@ struct Lane {
     dequeued_bytes: u64,
     /// The fragments sent in the current scheduling round.
     fragments_sent: u32,
+}
+
+impl Lane {
+    /// Whether the next fragment belongs to a message with priority.
+    fn is_priority_next(&self) -> bool {
+        let is_within_share = self.messages.is_empty() || self.priority_lead < PRIORITY_BURST_BYTES;
+        self.partial_has_priority.unwrap_or(!self.priority_messages.is_empty() && is_within_share)
+    }
+
+    /// Accounts for a fragment that has left one of the queues.
+    fn record_fragment(&mut self, has_priority: bool, length: usize) {
+        self.bytes -= length;
+        self.dequeued_bytes += length as u64;
+        if has_priority {
+            self.priority_bytes -= length;
+            self.priority_lead = if self.messages.is_empty() { 0 } else { self.priority_lead + length as i64 };
+        } else {
+            self.priority_lead = if self.priority_messages.is_empty() { 0 } else { self.priority_lead - length as i64 };
+        }
+    }
 }
 
 impl Outbox {
@@ -112,13 +142,9 @@ impl Outbox {
         let Some(class) = self.select_class() else { return Vec::new() };
         let lane = &mut self.lanes[class];
         lane.fragments_sent = lane.fragments_sent.saturating_add(1);
-        if !lane.is_mid_message
-            && let Some(message) = lane.priority_messages.pop_front()
-        {
-            lane.priority_bytes -= message.iter().map(Bytes::len).sum::<usize>();
-            lane.messages.push_front(message);
-        }
-        let message = lane.messages.front_mut().expect("the selected class has a pending message");
+        let has_priority = lane.is_priority_next();
+        let queue = if has_priority { &mut lane.priority_messages } else { &mut lane.messages };
+        let message = queue.front_mut().expect("the selected class has a pending message");
         let mut parts = vec![Bytes::new()];
         let mut room = limit;
         while room > 0
@@ -132,13 +158,12 @@ impl Outbox {
             }
         }
         let rest: usize = message.iter().map(Bytes::len).sum();
-        lane.is_mid_message = rest > 0;
         if rest == 0 {
-            lane.messages.pop_front();
+            queue.pop_front();
         }
+        lane.partial_has_priority = (rest > 0).then_some(has_priority);
         let length = limit - room;
-        lane.bytes -= length;
-        lane.dequeued_bytes += length as u64;
+        lane.record_fragment(has_priority, length);
         let mut header = [0; HEADER_BYTES];
         header[..4].copy_from_slice(&(length as u32).to_le_bytes());
         header[4..8].copy_from_slice(&(rest as u32).to_le_bytes());
@@ -331,6 +356,39 @@ mod tests {
         outbox.push(message(Class::Append, 4 << 20, 2));
         let classes: Vec<u8> = (0..18).map(|_| outbox.next_fragment(FRAGMENT_BYTES)[0][8]).collect();
         assert_eq!(classes.iter().filter(|class| **class == Class::Bulk as u8).count(), 2);
+    }
+
+    #[test]
+    fn backlogs_with_and_without_priority_get_equal_shares() {
+        const BACKLOG_BYTES: usize = 4_000_000;
+        for sizes in [[1000, 500_000], [500_000, 1000], [50_000, 50_000]] {
+            let (mut outbox, mut inbox) = (Outbox::default(), Inbox::default());
+            for (kind, size) in sizes.into_iter().enumerate() {
+                let message = Outgoing { has_priority: kind == 1, ..message(Class::Append, size, kind as u8) };
+                (0..BACKLOG_BYTES / size).for_each(|_| assert!(outbox.push(message.clone())));
+            }
+            let mut received = [0_usize; 2];
+            while outbox.waiting() > 0 {
+                outbox.next_fragment(16 << 10).iter().for_each(|part| inbox.input(part));
+                while let Some((_, bytes)) = inbox.next_message().unwrap() {
+                    received[usize::from(bytes[0])] += bytes.len();
+                }
+                let max_difference = sizes[0].max(sizes[1]) + PRIORITY_BURST_BYTES as usize;
+                assert!(received[0].abs_diff(received[1]) <= max_difference, "{sizes:?}: {received:?}");
+            }
+            assert_eq!(received, [BACKLOG_BYTES; 2]);
+        }
+    }
+
+    #[test]
+    fn a_small_message_with_priority_is_not_delayed_by_an_earlier_large_one() {
+        let mut outbox = Outbox::default();
+        let with_priority = |length| Outgoing { has_priority: true, ..message(Class::Append, length, 1) };
+        (0..10).for_each(|_| assert!(outbox.push(message(Class::Append, 100, 0))));
+        assert!(outbox.push(with_priority(FRAGMENT_BYTES)));
+        assert_eq!([(); 2].map(|()| outbox.next_fragment(FRAGMENT_BYTES)[1][0]), [1, 0]);
+        assert!(outbox.push(with_priority(100)));
+        assert_eq!(outbox.next_fragment(FRAGMENT_BYTES)[1][0], 1);
     }
 
     #[test]

@@ -63,7 +63,8 @@ impl Class {
 pub struct Outgoing {
     /// The traffic class, which determines the send priority.
     pub class: Class,
-    /// The message overtakes the queued messages of its class that have no priority. This flag is not transmitted.
+    /// The message overtakes the queued messages of its class that have no priority, within half of the bandwidth of the class.
+    /// This flag is not transmitted.
     pub has_priority: bool,
     /// The buffers whose concatenation is the message. They are separate so that payloads are not copied.
     pub parts: Vec<Bytes>,
