@@ -39,6 +39,8 @@ pub struct LocalCopy {
     pub members: Vec<Member>,
     /// The members that this copy's metadata has removed. They stay in the Raft groups until other nodes have their data.
     pub removed: Vec<MemberId>,
+    /// The term and the index of the last metadata entry.
+    pub metadata_end: (u64, u64),
     /// The metadata group, followed by the durable shards.
     pub groups: Vec<GroupCopy>,
     /// The virtual host and name of each queue in the shards that were placed on other nodes, or that a standby has not received.
@@ -116,7 +118,10 @@ pub fn inspect(settings: &Settings) -> Result<LocalCopy, StartError> {
         .map(GroupId)
         .any(is_missing)
         .then(|| missing.map(|((vhost, name), _)| (vhost.to_string(), name.to_string())).collect());
-    Ok(LocalCopy { cluster, me, members, removed, groups, missing_queues })
+    let metadata_end = log
+        .status(METADATA)
+        .map_or((0, 0), |status| (log.term(METADATA, status.last).unwrap_or(status.compacted.1).0, status.last.0));
+    Ok(LocalCopy { cluster, me, members, removed, metadata_end, groups, missing_queues })
 }
 
 /// What a stopped node with corrupt data still knows: its cluster's ID, and addresses of other nodes. Either can be missing.

@@ -284,6 +284,8 @@ fn check(copy: &LocalCopy, running: &[RunningNode]) -> anyhow::Result<()> {
     let is_known = |node: &RunningNode| copy.members.iter().any(|member| member.id == node.id);
     // A node that this copy has removed is in no healthy majority, so its member list proves nothing.
     let witnesses = running.iter().filter(|node| node.has_data && !copy.removed.contains(&node.id));
+    // Only a newer log can contain a membership change that this copy lacks. Every majority has a node with all committed entries.
+    let witnesses = witnesses.filter(|node| node.metadata_end.is_none_or(|end| end > copy.metadata_end));
     if let Some(newer) = witnesses.clone().find(|node| !is_known(node)) {
         bail!(
             "this copy is outdated: node {} has joined the cluster since, and is running. {OUTDATED_ADVICE}",
@@ -400,11 +402,17 @@ mod tests {
             me: ids[0],
             members: ids.iter().map(|&id| Member { id, name: id.to_string(), address: String::new() }).collect(),
             removed: Vec::new(),
+            metadata_end: (1, 1),
             groups: vec![group(&ids), group(&ids[..3]), group(&[])],
             missing_queues: Some(Vec::new()),
         };
-        let running =
-            [ids[3], ids[4]].map(|id| RunningNode { id, name: id.to_string(), has_data: true, unlisted: Vec::new() });
+        let running = [ids[3], ids[4]].map(|id| RunningNode {
+            id,
+            name: id.to_string(),
+            has_data: true,
+            unlisted: Vec::new(),
+            metadata_end: None,
+        });
         let refusal = check(&copy, &running).expect_err("the metadata has a majority").to_string();
         assert!(refusal.contains("recover_shard"), "{refusal}");
         assert!(check(&copy, &running[..1]).is_ok());
@@ -421,16 +429,48 @@ mod tests {
             me: a,
             members: members.map(|(id, name)| Member { id, name: name.into(), address: String::new() }).into(),
             removed: vec![b, c],
+            metadata_end: (1, 1),
             groups: vec![group([a, new_b, new_c]), group([a, b, c])],
             missing_queues: None,
         };
-        let running = [RunningNode { id: c, name: "c".into(), has_data: true, unlisted: vec![b, new_c] }];
+        let running =
+            [RunningNode { id: c, name: "c".into(), has_data: true, unlisted: vec![b, new_c], metadata_end: None }];
         assert!(check(&copy, &running).is_ok() && check_addresses(&copy, &[], 3).is_ok());
-        let serving =
-            [new_b, new_c].map(|id| RunningNode { id, name: id.to_string(), has_data: true, unlisted: vec![b, c] });
+        let serving = [new_b, new_c].map(|id| RunningNode {
+            id,
+            name: id.to_string(),
+            has_data: true,
+            unlisted: vec![b, c],
+            metadata_end: None,
+        });
         assert!(check(&copy, &serving).expect_err("the replacements serve").to_string().contains("recover_shard"));
         copy.removed.clear();
         assert!(check(&copy, &running).expect_err("c knows of a later change").to_string().contains("outdated"));
+    }
+
+    #[test]
+    fn only_a_node_with_a_newer_log_or_a_lease_makes_a_copy_outdated() {
+        let ids = [1, 2, 3, 4, 5, 6].map(|raw| MemberId::from_raw(raw).expect("it is not zero"));
+        let configuration = Configuration::of_voters(ids[..5].iter().copied());
+        let copy = LocalCopy {
+            cluster: [0; 16],
+            me: ids[0],
+            members: ids[..5].iter().map(|&id| Member { id, name: id.to_string(), address: String::new() }).collect(),
+            removed: Vec::new(),
+            metadata_end: (2, 20),
+            groups: vec![GroupCopy { configuration, last_index: 20, last_write_ms: None }],
+            missing_queues: None,
+        };
+        // A member that does not list another one, and a node that the copy does not know.
+        for (id, unlisted) in [(ids[1], vec![ids[2]]), (ids[5], Vec::new())] {
+            let is_refused = |metadata_end: Option<(u64, u64)>| {
+                let node =
+                    RunningNode { id, name: "t".into(), has_data: true, unlisted: unlisted.clone(), metadata_end };
+                check(&copy, &[node]).is_err()
+            };
+            assert_eq!([Some((2, 19)), Some((2, 20)), Some((1, 30))].map(is_refused), [false; 3]);
+            assert_eq!([Some((2, 21)), Some((3, 10)), None].map(is_refused), [true; 3]);
+        }
     }
 
     #[test]
@@ -442,6 +482,7 @@ mod tests {
             me: ids[0],
             members: Vec::new(),
             removed: Vec::new(),
+            metadata_end: (1, 1),
             groups: vec![group],
             missing_queues: None,
         };

@@ -233,6 +233,26 @@ fn a_removed_member_cannot_be_recovered_while_its_former_cluster_runs() {
 }
 
 #[test]
+fn a_restarted_node_that_has_missed_a_join_does_not_make_a_newer_copy_outdated() {
+    let mut cluster = Cluster::start();
+    cluster.is_whole();
+    cluster.stop(2);
+    let (founder, fourth) = (cluster.address(0).to_owned(), cluster.start_single("d@localhost"));
+    for words in [&["stop_app"][..], &["join_cluster", &founder], &["start_app"]] {
+        cluster.node(fourth).ctl_ok(words);
+    }
+    fill(cluster.node(fourth), "orders", "quorum", 1);
+    [fourth, 0, 1].into_iter().for_each(|number| cluster.kill(number));
+    cluster.begin_to_start(2);
+    let dry_run = || recover(&cluster, data_dir(&cluster, fourth), &["--dry-run"]);
+    eventually("the older node responds", || dry_run().1.contains("running; it may have newer data"));
+    let (succeeded, output) = dry_run();
+    // The cluster can stop the older node only after its start has completed.
+    cluster.start_missing();
+    assert!(succeeded, "{output}");
+}
+
+#[test]
 fn a_recovered_node_does_not_start_beside_a_majority_that_has_returned() {
     let mut cluster = Cluster::start_with("cluster.full_restart_timeout = 500\n");
     cluster.is_whole();

@@ -224,6 +224,12 @@ impl Groups {
         self.log.status(group).is_some_and(|status| status.last.0 > 0)
     }
 
+    /// The term and the index of a group's last log entry. Both are 0 if the log is empty.
+    pub(crate) fn log_end(&self, group: GroupId) -> (u64, u64) {
+        let Some(status) = self.log.status(group) else { return (0, 0) };
+        (self.log.term(group, status.last).unwrap_or(status.compacted.1).0, status.last.0)
+    }
+
     /// Whether a group is open and knows no leader.
     pub(crate) fn is_leaderless(&self, group: GroupId) -> bool {
         self.view(group).is_some_and(|view| view.leader.is_none())

@@ -17,7 +17,7 @@ use storage::StorageError;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::timeout;
 
-use super::quorum_check::is_unlisted;
+use super::quorum_check::{is_unlisted, metadata_log};
 use super::stored_formation::{Contacts, store_joined};
 use crate::former_cluster::FormerCluster;
 use crate::settings::{ClusterSettings, is_name_of};
@@ -202,6 +202,9 @@ pub struct RunningNode {
     pub has_data: bool,
     /// The given members that it does not list. Older releases do not report them.
     pub unlisted: Vec<MemberId>,
+    /// The term and the index of its last metadata entry, if its member list may be outdated. `None` if it holds a metadata lease.
+    /// Older releases do not report it.
+    pub metadata_end: Option<(u64, u64)>,
 }
 
 /// The nodes of a cluster that run at these addresses, or at the addresses that those nodes report. Each is asked about `members`.
@@ -229,9 +232,20 @@ pub async fn running_nodes(
         let (address, result) = joined.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
         match result {
             // A node can have several addresses.
-            Ok(Ok(Some((mut node, contacts)))) if running.iter().all(|known| known.id != node.id) => {
-                unprobed.extend(contacts.into_iter().map(|(_, address)| address.into()));
+            Ok(Ok(Some((mut node, introduction)))) if running.iter().all(|known| known.id != node.id) => {
+                unprobed.extend(introduction.contacts.into_iter().map(|(_, address)| address.into()));
+                let log = if introduction.may_be_outdated && !members.is_empty() {
+                    metadata_log(credentials.clone(), temporary_identity(own)?, address.clone()).await
+                } else {
+                    None
+                };
+                node.metadata_end = log.as_ref().map(|log| log.end);
+                // A restarted node lists only the members of its last snapshot until a leader commits its log.
+                let configured = log.map(|log| log.members).unwrap_or_default();
                 for &member in members {
+                    if configured.contains(&member) {
+                        continue;
+                    }
                     if is_unlisted(credentials.clone(), temporary_identity(own)?, address.clone(), member).await {
                         node.unlisted.push(member);
                     }
@@ -247,18 +261,19 @@ pub async fn running_nodes(
     }
 }
 
-/// The node at `address` with the addresses that it knows, if it belongs to `cluster`.
+/// The node at `address` with its introduction, if it belongs to `cluster`.
 async fn probe(
     credentials: Credentials,
     local: Local,
     address: String,
     cluster: Id,
-) -> Result<Option<(RunningNode, Contacts)>, LinkError> {
+) -> Result<Option<(RunningNode, Introduction)>, LinkError> {
     let (socket, me) = (credentials.connect(&address).await?, MemberId::of(local.node));
     let (mut reader, _writer, established) = credentials.open(socket, Role::Connector, local).await?;
     let (id, name) = (MemberId::of(established.node), established.name.clone());
     let introduction = read_introduction(&mut reader, established, me).await?.filter(|it| it.cluster == cluster);
-    Ok(introduction.map(|it| (RunningNode { id, name, has_data: it.has_data, unlisted: Vec::new() }, it.contacts)))
+    Ok(introduction
+        .map(|it| (RunningNode { id, name, has_data: it.has_data, unlisted: Vec::new(), metadata_end: None }, it)))
 }
 
 /// Requests a node's cluster ID and known addresses. `was_closed` is set if the node authenticates but does not respond.

@@ -11,6 +11,7 @@
 //! |---|---|
 //! | Request | The byte 3 and the member ID (u64). A repair adds its cluster ID (16 bytes), and for each group its number, and the index and the lowest and highest possible term of its last committed and its last entry (u64 each). |
 //! | Response | The byte 3, 1 if the member belongs to the cluster (u8), the groups (u32 each) that do not need it, the [marked](super::log_comparison) groups that have or lack its entries, and 2^31 plus the number of shards (u32) |
+//! | Response for the member ID 0 | The bytes 3 and 0, the term and the index of the last metadata entry, and the members of the metadata group (u64 each). Earlier releases send only the two bytes. |
 //!
 //! A group does not need the member if the responder leads it and a majority without the member has all its committed entries, or if the
 //! member has no replica of it.
@@ -47,6 +48,9 @@ const SHARD_COUNT_FLAG: u32 = 1 << 31;
 
 /// The only element of a response to a repair if the member itself is connected.
 const CONNECTED_MARK: u32 = 1 << 28;
+
+/// The member ID in a request for the responder's [`MetadataLog`]. No member has this ID.
+const METADATA_LOG_ID: u64 = 0;
 
 /// Why a node must keep its corrupt data.
 #[derive(Debug, thiserror::Error)]
@@ -272,6 +276,31 @@ pub(crate) async fn is_unlisted(credentials: Credentials, local: Local, address:
     matches!(response, Ok(Some(Response { is_member: false, .. })))
 }
 
+/// What a node has stored for the metadata group. It does not depend on how many entries the node has applied since its start.
+pub(crate) struct MetadataLog {
+    /// The term and the index of the last entry.
+    pub(crate) end: (u64, u64),
+    /// The members of the Raft configuration.
+    pub(crate) members: Vec<MemberId>,
+}
+
+/// The metadata log of the node at `address`. `None` if the node is unreachable, or runs an earlier release.
+pub(crate) async fn metadata_log(credentials: Credentials, local: Local, address: String) -> Option<MetadataLog> {
+    let body = Bytes::from_iter(METADATA_LOG_ID.to_le_bytes());
+    let response = timeout(HANDSHAKE_TIMEOUT, request(credentials, local, address, body)).await.ok()??;
+    let join_halves = |&[low, high]: &[u32; 2]| u64::from(low) | (u64::from(high) << u32::BITS);
+    let mut numbers = response.groups.as_chunks().0.iter().map(join_halves);
+    let end = (numbers.next()?, numbers.next()?);
+    Some(MetadataLog { end, members: numbers.filter_map(MemberId::from_raw).collect() })
+}
+
+fn metadata_log_response(groups: &Groups) -> Bytes {
+    let (term, index) = groups.log_end(durable::METADATA);
+    let configuration = groups.view(durable::METADATA).map(|view| view.configuration).unwrap_or_default();
+    let numbers = [term, index].into_iter().chain(configuration.members().into_iter().map(MemberId::raw));
+    [QUORUM_TAG, 0].into_iter().chain(numbers.flat_map(u64::to_le_bytes)).collect()
+}
+
 /// Whether a node at one of the addresses leads the metadata of one of these clusters, with a majority that does not need `member`.
 ///
 /// # Errors
@@ -341,6 +370,9 @@ async fn request(credentials: Credentials, local: Local, address: String, body: 
 
 /// Responds to the body of a request.
 pub(crate) fn quorum_response(groups: &Groups, map: &ShardMap, request: &[u8]) -> Bytes {
+    if request == METADATA_LOG_ID.to_le_bytes().as_slice() {
+        return metadata_log_response(groups);
+    }
     let peers = groups.peers();
     let member = request.first_chunk().and_then(|id| MemberId::from_raw(u64::from_le_bytes(*id)));
     let Some(member) = member.filter(|member| peers.members().contains(member)) else {
