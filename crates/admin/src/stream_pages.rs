@@ -1,6 +1,9 @@
 //! Exports the messages of a stream page by page.
 
+use std::fmt::Display;
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::time::Duration;
 
 use amqp::{Properties, PropertiesBuilder, Property, TableWriter};
 use base64::Engine as _;
@@ -10,8 +13,9 @@ use runtime::background;
 use serde::{Deserialize, Serialize};
 use shards::convert::{OFFSET, take};
 use shards::split_envelope;
-use stream::{Batch, ChunkRef, Entries, Entry, ReadError, Stream};
+use stream::{Batch, ChunkRef, Entries, Entry, ReadError, Reader, Stream};
 use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
 use topology::{QueueKind, QueueRecord, values};
 
 use crate::queues::no_queue;
@@ -24,6 +28,8 @@ use stream::OffsetSpec;
 const MAX_PAGE_BYTES: usize = 4 * 1024 * 1024;
 /// A page ends behind so many messages: small ones take more room here than in the stream.
 const MAX_PAGE_MESSAGES: usize = 10_000;
+/// How long one page waits for the repair of corrupt chunks. The node that has asked for the page waits five seconds in total.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(2);
 /// Names of what batches can be compressed with, by their numbers in the stream protocol.
 const COMPRESSIONS: [&str; 8] = ["none", "gzip", "snappy", "lz4", "zstd", "user", "user", "user"];
 
@@ -106,50 +112,88 @@ impl Admin {
         stretch: Stretch,
     ) -> Result<StreamPage, AdminError> {
         let (stream, name) = (self.node.shards().stream(record), Arc::clone(&record.name));
-        let (done, page) = oneshot::channel();
-        background::run(move || _ = done.send(page_of(&stream, &name, stretch)));
-        match page.await {
-            Ok(Ok(page)) => Ok(page),
-            Ok(Err(error)) => Err(AdminError::Unavailable(format!("the stream is temporarily unreadable: {error}"))),
-            Err(_) => Err(AdminError::Unavailable("the node is shutting down".to_owned())),
+        let mut page = read_in_background(move || PageReader::open(&stream, name, stretch)?.read()).await?;
+        let deadline = Instant::now() + REPAIR_TIMEOUT;
+        while page.awaits_repair {
+            let offset = page.reader.next_offset();
+            let repaired = timeout_at(deadline, poll_fn(|context| page.reader.poll_readable(context))).await;
+            if repaired.is_ok() {
+                page = read_in_background(move || page.read()).await?;
+            } else if page.writer.messages.is_empty() {
+                return Err(unreadable(format_args!("the chunk at offset {offset} waits for its repair")));
+            } else {
+                page.writer.next = Some(offset);
+                break;
+            }
         }
+        let Writer { messages, next, end, .. } = page.writer;
+        Ok(StreamPage { messages, next, last: end.checked_sub(1) })
     }
 }
 
-fn page_of(stream: &Arc<Stream>, name: &str, stretch: Stretch) -> Result<StreamPage, ReadError> {
-    let end = stream.status().next_offset;
-    let end = match stretch.to {
-        None => end,
-        Some(StretchEnd::Offset(offset)) => end.min(offset.saturating_add(1)),
-        Some(StretchEnd::Time(ms)) => end.min(stream.resolve(OffsetSpec::Timestamp(ms.saturating_add(1)))?),
-    };
-    let mut reader = stream.reader(stretch.from, None)?;
-    let mut writer = Writer {
-        name,
-        // The chunk of an offset begins before it.
-        first: reader.next_offset(),
-        end,
-        left: stretch.count.unwrap_or(u64::MAX),
-        room: MAX_PAGE_BYTES,
-        messages: Vec::new(),
-        next: None,
-    };
-    while reader.next_offset() < end {
-        let before = reader.next_offset();
-        match reader.next_chunk()? {
-            Some(chunk) if writer.chunk(&chunk)? => {}
-            Some(_) => break,
-            // It may have passed over damaged chunks.
-            None if reader.next_offset() == before => break,
-            None => {}
-        }
+fn unreadable(cause: impl Display) -> AdminError {
+    AdminError::Unavailable(format!("the stream is temporarily unreadable: {cause}"))
+}
+
+async fn read_in_background(
+    read: impl FnOnce() -> Result<PageReader, ReadError> + Send + 'static,
+) -> Result<PageReader, AdminError> {
+    let (done, page) = oneshot::channel();
+    background::run(move || _ = done.send(read()));
+    page.await.map_err(|_| AdminError::Unavailable("the node is shutting down".to_owned()))?.map_err(unreadable)
+}
+
+/// A page that is being read.
+struct PageReader {
+    reader: Reader,
+    writer: Writer,
+    /// The page is incomplete, because the next chunk is being repaired.
+    awaits_repair: bool,
+}
+
+impl PageReader {
+    fn open(stream: &Arc<Stream>, name: Arc<str>, stretch: Stretch) -> Result<Self, ReadError> {
+        let end = stream.status().next_offset;
+        let end = match stretch.to {
+            None => end,
+            Some(StretchEnd::Offset(offset)) => end.min(offset.saturating_add(1)),
+            Some(StretchEnd::Time(ms)) => end.min(stream.resolve(OffsetSpec::Timestamp(ms.saturating_add(1)))?),
+        };
+        let reader = stream.reader(stretch.from, None)?;
+        let writer = Writer {
+            name,
+            // The chunk of an offset begins before it.
+            first: reader.next_offset(),
+            end,
+            left: stretch.count.unwrap_or(u64::MAX),
+            room: MAX_PAGE_BYTES,
+            messages: Vec::new(),
+            next: None,
+        };
+        Ok(Self { reader, writer, awaits_repair: false })
     }
-    Ok(StreamPage { messages: writer.messages, next: writer.next, last: end.checked_sub(1) })
+
+    /// Reads until the page is complete or a chunk must be repaired. Blocks.
+    fn read(mut self) -> Result<Self, ReadError> {
+        self.awaits_repair = false;
+        while self.reader.next_offset() < self.writer.end && self.writer.left > 0 && !self.awaits_repair {
+            let before = self.reader.next_offset();
+            match self.reader.next_chunk()? {
+                Some(chunk) if self.writer.chunk(&chunk)? => {}
+                Some(_) => break,
+                None if self.reader.awaits_repair() => self.awaits_repair = true,
+                // The reader may have skipped chunks that cannot be repaired.
+                None if self.reader.next_offset() == before => break,
+                None => {}
+            }
+        }
+        Ok(self)
+    }
 }
 
 /// Puts a page together.
-struct Writer<'a> {
-    name: &'a str,
+struct Writer {
+    name: Arc<str>,
     /// The first offset that is wanted, and that behind the last one.
     first: u64,
     end: u64,
@@ -161,7 +205,7 @@ struct Writer<'a> {
     next: Option<u64>,
 }
 
-impl Writer<'_> {
+impl Writer {
     /// Adds what is wanted of a chunk. `false`: the page ends.
     fn chunk(&mut self, chunk: &ChunkRef) -> Result<bool, ReadError> {
         let (data, time) = (chunk.read()?, chunk.header().timestamp_ms);
@@ -202,8 +246,8 @@ impl Writer<'_> {
     }
 
     fn message(&mut self, offset: u64, time: i64, bytes: &[u8]) -> bool {
-        let name = self.name;
-        self.put(offset, 1, bytes.len(), || row_of(offset, time, &take(bytes, name, offset)))
+        let name = Arc::clone(&self.name);
+        self.put(offset, 1, bytes.len(), || row_of(offset, time, &take(bytes, &name, offset)))
     }
 
     /// Messages that only clients of the stream protocol can read stay together.

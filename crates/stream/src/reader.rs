@@ -334,6 +334,12 @@ impl Reader {
         }
     }
 
+    /// Whether the last call of [`Self::next_chunk`] has stopped at a chunk whose repair it has requested.
+    #[must_use]
+    pub fn awaits_repair(&self) -> bool {
+        self.awaits_repair
+    }
+
     fn is_repair_pending(&self) -> bool {
         self.awaits_repair && self.stream.repairs.is_pending(self.stream.id, self.next_offset)
     }

@@ -238,6 +238,23 @@ fn segments(node: &Node) -> Vec<PathBuf> {
 }
 
 #[test]
+fn an_export_does_not_end_at_a_corrupt_chunk() {
+    let cluster = Cluster::start();
+    Wire::open(cluster.node(0)).call(stream("s"));
+    publish_some(cluster.node(0), "s", &"x".repeat(1000), 600, || ());
+    eventually("the replica is complete", || length(cluster.node(1), "s") == 600);
+    let file = fs::File::options().write(true).open(&segments(cluster.node(1))[1]).expect("it exists");
+    file.write_all_at(b"corruption", 10).expect("it is writable");
+    let mut exported = 0;
+    eventually("an export succeeds", || {
+        let output = cluster.node(1).ctl(&["export_stream", "s", "--local"]);
+        exported = String::from_utf8_lossy(&output.stdout).lines().count();
+        output.status.success()
+    });
+    assert_eq!(exported, 600);
+}
+
+#[test]
 fn corrupt_and_missing_chunks_are_fetched_from_other_nodes() {
     let cluster = Cluster::start();
     Wire::open(cluster.node(0)).call(stream("s"));
