@@ -102,7 +102,19 @@ impl Stream {
         for writer in staged.iter_mut().map(|staged| &mut staged.writer).chain([&mut *writer]) {
             writer.active = None;
         }
-        replacement.finish().map(drop)
+        let copy = replacement.finish()?;
+        // An open file keeps its disk space.
+        for writer in staged.iter_mut().map(|staged| &mut staged.writer).chain([&mut *writer]) {
+            writer.replace(name, &copy);
+        }
+        drop((staged, writer));
+        let replaced: Vec<_> = {
+            let mut view = self.view.lock();
+            view.replacements += 1;
+            view.reader_files().filter(|file| file.name == name).collect()
+        };
+        replaced.iter().for_each(|file| file.close());
+        Ok(())
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::os::fd::BorrowedFd;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ use storage::{File, TolerantReader};
 
 use crate::chunk::{HEADER_BYTES, Header};
 use crate::error::ReadError;
-use crate::files::Files;
+use crate::files::{Files, Name};
 use crate::filter::FilterSpec;
 use crate::segment::{self, FIRST_CHUNK, MAX_HEAD_BYTES, Segment, Stopped};
 use crate::stream::{Stream, View};
@@ -126,16 +126,24 @@ pub struct Reader {
     awaits_repair: bool,
 }
 
-/// The segment file that a reader has open. The deletion of the stream closes it, because an idle reader would keep its space allocated.
-pub(crate) struct ReaderFile(Mutex<Option<Arc<TolerantReader>>>);
+/// The segment file that a reader has open. The stream closes it after its replacement or deletion, because an idle reader would keep
+/// its space allocated.
+pub(crate) struct ReaderFile {
+    pub(crate) name: Name,
+    /// When the segment was first found to be deleted.
+    pub(crate) deleted_at: OnceLock<Instant>,
+    file: Mutex<Option<Arc<TolerantReader>>>,
+}
 
 impl ReaderFile {
     fn get(&self) -> Option<Arc<TolerantReader>> {
-        self.0.lock().clone()
+        self.file.lock().clone()
     }
 
     pub(crate) fn close(&self) {
-        *self.0.lock() = None;
+        // Closing a large deleted file is slow, so the lock is released first.
+        let file = self.file.lock().take();
+        drop(file);
     }
 }
 
@@ -364,8 +372,8 @@ impl Reader {
     }
 
     /// Fails if a bad block is the cause of a checksum mismatch. The next call reads the chunk again, because the error can be transient.
-    fn fail_if_unreadable(&mut self) -> io::Result<()> {
-        let Some(error) = self.place.as_ref().and_then(|place| place.file.get()?.bad_block()) else { return Ok(()) };
+    fn fail_if_unreadable(&mut self, file: &TolerantReader) -> io::Result<()> {
+        let Some(error) = file.bad_block() else { return Ok(()) };
         (self.place, self.repair_requested) = (None, None);
         Err(io::Error::other(error))
     }
@@ -374,7 +382,7 @@ impl Reader {
     fn find_place(&mut self) -> Result<bool, ReadError> {
         loop {
             let now = Instant::now();
-            let (segment, end_offset) = {
+            let (segment, end_offset, replacements) = {
                 let view = self.stream.view.lock();
                 if view.is_deleted || view.is_closed {
                     return Err(ReadError::Deleted);
@@ -383,7 +391,7 @@ impl Reader {
                     return Ok(false);
                 };
                 let following = view.segments.partition_point(|other| other.name <= segment.name);
-                (segment.clone(), view.segments.get(following).map(Segment::first_offset))
+                (segment.clone(), view.segments.get(following).map(Segment::first_offset), view.replacements)
             };
             if let Some(place) = self.place.as_mut().filter(|place| place.segment.name == segment.name) {
                 place.segment = segment;
@@ -417,8 +425,14 @@ impl Reader {
             };
             self.ahead = (0, Bytes::new());
             let is_at_end = position >= segment.bytes;
-            let file = Arc::new(ReaderFile(Mutex::new(Some(Arc::new(file)))));
-            self.stream.view.lock().add_reader_file(&file)?;
+            let file = Mutex::new(Some(Arc::new(file)));
+            let file = Arc::new(ReaderFile { name: segment.name, deleted_at: OnceLock::new(), file });
+            let mut view = self.stream.view.lock();
+            if view.replacements != replacements {
+                continue;
+            }
+            view.add_reader_file(&file)?;
+            drop(view);
             self.place = Some(Place { end_offset, segment, file, position, refreshed_at: now, written_after: None });
             if !is_at_end {
                 return Ok(true);
@@ -433,7 +447,11 @@ impl Reader {
             place.position = place.segment.bytes;
             return Ok(None);
         }
-        let segment_file = place.file.get().ok_or(ReadError::Deleted)?;
+        let Some(segment_file) = place.file.get() else {
+            // The file was replaced or deleted. The reader seeks to its offset again.
+            self.place = None;
+            return Ok(None);
+        };
         let (position, left) = (place.position, place.segment.bytes - place.position);
         let head_bytes = usize::try_from(left).map_or(MAX_HEAD_BYTES, |left| left.min(MAX_HEAD_BYTES));
         let mut bytes = slice_at(&self.ahead, position);
@@ -448,7 +466,7 @@ impl Reader {
         let found = Header::from_disk(&bytes).filter(|(header, _)| header.chunk_bytes() <= left);
         let Some((header, filter)) = found else {
             if !self.await_repair() {
-                self.fail_if_unreadable()?;
+                self.fail_if_unreadable(&segment_file)?;
                 self.fail_if_repairable()?;
                 self.skip_corrupt_header(&segment_file)?;
             }
@@ -482,7 +500,7 @@ impl Reader {
             if self.await_repair() {
                 return Ok(None);
             }
-            self.fail_if_unreadable()?;
+            self.fail_if_unreadable(&segment_file)?;
             self.fail_if_repairable()?;
             let (offset, messages, path) = (header.first_offset, header.records, self.stream.files.segment(name));
             tracing::error!(stream, offset, messages, path = %path.display(), position, "stream chunk is corrupt; consumers on this node skip it");
@@ -525,7 +543,7 @@ impl Reader {
         let next = segment::place_after(files, segment, file, from, self.next_offset)?;
         *position = next.map_or(segment.bytes, |next| next.position);
         let (stream, path, bytes) = (self.stream.id, files.segment(segment.name), *position - from);
-        self.fail_if_unreadable()?;
+        self.fail_if_unreadable(file)?;
         tracing::error!(stream, path = %path.display(), position = from, bytes, "stream chunk header is corrupt; consumers on this node skip the unreadable data");
         Ok(())
     }
@@ -587,4 +605,71 @@ fn next_segment<'a>(view: &'a View, place: Option<&Place>, next_offset: u64) -> 
 fn slice_at((at, bytes): &(u64, Bytes), position: u64) -> Bytes {
     let start = position.checked_sub(*at).and_then(|start| usize::try_from(start).ok());
     start.filter(|start| *start < bytes.len()).map_or_else(Bytes::new, |start| bytes.slice(start..))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+    use std::sync::Weak;
+
+    use storage::SimFs;
+
+    use super::*;
+    use crate::open_files::DELETED_SEGMENT_TIMEOUT;
+    use crate::{ChunkBuilder, Settings, State, Streams};
+
+    fn append(stream: &Stream) {
+        let mut chunk = ChunkBuilder::default();
+        chunk.message(&[&Bytes::from_static(b"message")], b"");
+        stream.append(chunk, 0).unwrap();
+    }
+
+    /// A stream with three chunks in one unsynced segment, a reader after the first chunk, and the open files of the writer and the reader.
+    fn stream_in_use() -> (Streams, Reader, [Weak<dyn File>; 2]) {
+        let streams = Streams::open(Arc::new(SimFs::new(1)), Path::new("data/streams")).unwrap();
+        let stream = streams.of(7);
+        (0..3).for_each(|_| append(&stream));
+        let mut reader = stream.reader(OffsetSpec::First, None).unwrap();
+        let read = Arc::downgrade(&reader.next_chunk().unwrap().unwrap().file);
+        let written = Arc::downgrade(&stream.writer.lock().unsynced[0].1);
+        (streams, reader, [written, read])
+    }
+
+    fn open_count(files: &[Weak<dyn File>]) -> usize {
+        files.iter().filter(|file| file.strong_count() > 0).count()
+    }
+
+    fn offsets(reader: &mut Reader) -> Vec<u64> {
+        std::iter::from_fn(|| reader.next_chunk().unwrap()).map(|chunk| chunk.header.first_offset).collect()
+    }
+
+    #[test]
+    fn the_writer_and_an_idle_reader_close_a_replaced_segment() {
+        let (streams, mut reader, files) = stream_in_use();
+        streams.of(7).replace_segment(Name::default()).unwrap();
+        assert_eq!(open_count(&files), 0);
+        append(&streams.of(7));
+        assert_eq!(offsets(&mut reader), [1, 2, 3]);
+    }
+
+    #[test]
+    fn an_idle_reader_closes_a_deleted_segment_after_a_timeout() {
+        let (streams, mut reader, files) = stream_in_use();
+        let (stream, now) = (streams.of(7), Instant::now());
+        stream.configure(Settings { segment_bytes: stream.status().bytes, max_bytes: Some(1), ..Settings::default() });
+        append(&stream);
+        assert_eq!(stream.retain(0).unwrap(), 1);
+        streams.close_deleted_segments(now);
+        assert_eq!(reader.next_chunk().unwrap().unwrap().header.first_offset, 1);
+        streams.close_deleted_segments(now + DELETED_SEGMENT_TIMEOUT);
+        assert_eq!(open_count(&files), 0);
+        assert_eq!(offsets(&mut reader), [3]);
+    }
+
+    #[test]
+    fn the_writer_closes_the_segments_that_a_transfer_replaces() {
+        let (streams, _reader, files) = stream_in_use();
+        streams.install(7, &[], State { generation: 1, ..State::default() }).unwrap();
+        assert_eq!(open_count(&files[..1]), 0);
+    }
 }

@@ -116,6 +116,8 @@ impl Stream {
         let mut writer = self.writer.lock();
         self.forget_unwritten(&mut writer);
         (writer.active, writer.places, writer.indexed_at) = (None, places, indexed_at);
+        // The other segments are obsolete, and an open file keeps its disk space.
+        writer.unsynced.retain(|(name, _)| segments.iter().any(|segment| segment.name == *name));
         writer.replayed_starts = replayed_starts;
         *self.tracking.lock() = tracking;
         let waiting = {

@@ -117,7 +117,7 @@ pub(crate) struct Writer {
     /// How many places the index of the last segment has, and where the last of these is.
     pub(crate) places: u64,
     pub(crate) indexed_at: u64,
-    /// Written since the last sync.
+    /// Written since the last sync. Each segment is followed by its index.
     pub(crate) unsynced: Vec<(Name, Arc<dyn File>)>,
     /// What the disk did not take yet, the oldest first.
     pub(crate) unwritten: VecDeque<Unwritten>,
@@ -168,6 +168,8 @@ pub(crate) struct View {
     waiting: Vec<Weak<Waker>>,
     /// The open files of the readers. Each reader owns its file.
     reader_files: Vec<Weak<ReaderFile>>,
+    /// How many segments a repair has replaced. If it changes while a reader opens a segment, the reader may have the old file.
+    pub(crate) replacements: u64,
     /// How often those who waited were woken.
     pub(crate) wakes: u64,
 }
@@ -195,7 +197,11 @@ impl View {
         push_weak(&mut self.waiting, waker);
     }
 
-    /// Registers a file to be closed when the stream is deleted. Fails if that has already happened.
+    pub(crate) fn reader_files(&self) -> impl Iterator<Item = Arc<ReaderFile>> {
+        self.reader_files.iter().filter_map(Weak::upgrade)
+    }
+
+    /// Registers a file to be closed when it is replaced or deleted. Fails if the stream is deleted.
     pub(crate) fn add_reader_file(&mut self, file: &Arc<ReaderFile>) -> Result<(), ReadError> {
         if self.is_deleted {
             return Err(ReadError::Deleted);
@@ -470,6 +476,13 @@ impl Writer {
     /// Closes the files of a segment that goes: while they are open they keep their space.
     pub(crate) fn close(&mut self, name: Name) {
         self.unsynced.retain(|(of, _)| *of != name);
+    }
+
+    /// Closes the old file of a segment that `copy` has replaced. The index of the segment still needs its sync.
+    pub(crate) fn replace(&mut self, name: Name, copy: &Arc<dyn File>) {
+        for (_, segment) in self.unsynced.iter_mut().step_by(2).filter(|(of, _)| *of == name) {
+            *segment = Arc::clone(copy);
+        }
     }
 
     /// Goes on with a segment that is there.
