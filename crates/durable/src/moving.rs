@@ -151,6 +151,12 @@ impl Repair {
         })
     }
 
+    /// An estimate of the disk space that the remaining batches need.
+    #[must_use]
+    pub fn remaining_bytes(&self) -> u64 {
+        self.located.as_slice().iter().map(|stored| u64::from(stored.chunk.bytes)).sum()
+    }
+
     /// The next messages to read. Empty at the end.
     pub fn next_batch(&mut self) -> Vec<Stored> {
         let (mut batch, mut bytes) = (Vec::new(), 0);

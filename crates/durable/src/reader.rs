@@ -52,8 +52,8 @@ struct Outage {
     is_on: AtomicBool,
     /// The times of the first and the latest failure.
     failures: Mutex<Option<(Instant, Instant)>>,
-    /// The files for which a repair has found no source during this outage. Locked after `failures`.
-    without_source: Mutex<Vec<FileId>>,
+    /// The files for which a repair has found no source or no disk space during this outage. Locked after `failures`.
+    blocked_repairs: Mutex<Vec<FileId>>,
 }
 
 impl Outage {
@@ -61,7 +61,7 @@ impl Outage {
         let (mut failures, now) = (self.failures.lock(), Instant::now());
         let since = failures.filter(|(_, latest)| now - *latest < MAX_OUTAGE_GAP).map_or(now, |(since, _)| since);
         if since == now {
-            self.without_source.lock().clear();
+            self.blocked_repairs.lock().clear();
         }
         if failures.replace((since, now)).is_none() {
             self.is_on.store(true, Ordering::Relaxed);
@@ -114,14 +114,14 @@ impl Reader {
     pub fn is_cut_off(&self) -> bool {
         self.outage.is_on.load(Ordering::Relaxed)
             && self.outage.failures.lock().is_some_and(|(since, latest)| latest - since > OUTAGE_TIMEOUT)
-            && self.outage.without_source.lock().is_empty()
+            && self.outage.blocked_repairs.lock().is_empty()
     }
 
-    /// Records whether the last repair of a file has found no other replica with its messages.
-    pub fn set_lacks_source(&self, file: FileId, lacks_source: bool) {
-        let mut files = self.outage.without_source.lock();
+    /// Records whether the last repair of a file has found no other replica with its messages, or no disk space.
+    pub fn set_repair_blocked(&self, file: FileId, is_blocked: bool) {
+        let mut files = self.outage.blocked_repairs.lock();
         files.retain(|other| *other != file);
-        files.extend(lacks_source.then_some(file));
+        files.extend(is_blocked.then_some(file));
     }
 
     /// Reports work with the shard's files that failed, and is tried again.

@@ -522,6 +522,7 @@ impl Alarms {
         self.shards.peers().set_own_room_bytes(self.room_for_moves(free, limit));
         let others = self.shards.peers().alarms_of_others();
         let room = self.room_above_working_space(free);
+        self.shards.store().streams().set_alarm_threshold(limit.max(free.saturating_sub(room)));
         let is_short = free < limit || room == 0 || self.shards.store().is_full() || self.is_forced(DISK_SHORT);
         self.set_alarm(&self.disk_alarm, is_short || others & DISK_SHORT != 0, "disk", limit);
         (is_short, !is_short && room < u64::from(self.settings.log_file_bytes))

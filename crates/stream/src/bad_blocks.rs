@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 use storage::{File, StorageError, TolerantReader};
 
 use crate::files::{Files, Name, cannot_replace};
+use crate::repair::Repairs;
 use crate::segment::{FIRST_CHUNK, MAGIC};
 use crate::stream::Stream;
 use crate::streams::Streams;
@@ -20,10 +21,20 @@ pub(crate) const REPLACEMENT_SUFFIX: &str = ".replacement";
 const QUARANTINE_EXTENSION: &str = "damaged";
 /// The size of one read and write.
 const COPY_BYTES: u64 = 1 << 20;
+/// A repair leaves this much space above the threshold of the disk alarm, for the writes between two of its checks.
+const MARGIN_BYTES: u64 = 1 << 20;
+
+impl Repairs {
+    /// The disk space that must be freed before a copy of this size fits.
+    pub(crate) fn missing_space(&self, files: &Files, bytes: u64) -> u64 {
+        bytes.saturating_add(self.reserved_bytes.load(Ordering::Relaxed)).saturating_sub(files.free_bytes())
+    }
+}
 
 /// An unfinished copy of a segment. Dropping it deletes the file.
 pub(crate) struct Replacement<'a> {
     files: &'a Files,
+    repairs: &'a Repairs,
     name: Name,
     source: TolerantReader,
     path: PathBuf,
@@ -32,10 +43,17 @@ pub(crate) struct Replacement<'a> {
 }
 
 impl<'a> Replacement<'a> {
-    /// Copies a segment up to the position `end`.
-    pub(crate) fn begin(files: &'a Files, name: Name, source: TolerantReader, end: u64) -> io::Result<Self> {
+    /// Copies a segment up to the position `end`. Fails with `StorageFull` before the copy would set the disk alarm.
+    pub(crate) fn begin(
+        files: &'a Files,
+        repairs: &'a Repairs,
+        name: Name,
+        source: TolerantReader,
+        end: u64,
+    ) -> io::Result<Self> {
         let path = files.segment(name).with_extension(&REPLACEMENT_SUFFIX[1..]);
-        let mut replacement = Self { files, name, source, copy: files.create(&path)?, path, copied: FIRST_CHUNK };
+        let mut replacement =
+            Self { files, repairs, name, source, copy: files.create(&path)?, path, copied: FIRST_CHUNK };
         replacement.copy.write_at(&[IoSlice::new(&MAGIC)], 0)?;
         replacement.copy_up_to(end)?;
         Ok(replacement)
@@ -44,6 +62,10 @@ impl<'a> Replacement<'a> {
     fn copy_up_to(&mut self, end: u64) -> io::Result<()> {
         let mut buffer = vec![0; end.saturating_sub(self.copied).min(COPY_BYTES) as usize];
         while self.copied < end {
+            if let missing @ 1.. = self.repairs.missing_space(self.files, end - self.copied) {
+                let text = format!("the copy of a stream segment needs {missing} more bytes of free disk space");
+                return Err(io::Error::new(io::ErrorKind::StorageFull, text));
+            }
             let length = (end - self.copied).min(COPY_BYTES) as usize;
             let read @ 1.. = self.source.read_at(&mut buffer[..length], self.copied)? else { break };
             self.copy.write_at(&[IoSlice::new(&buffer[..read])], self.copied)?;
@@ -92,7 +114,7 @@ impl Stream {
         let Some(bytes) = bytes else { return Ok(()) };
         let path = self.files.segment(name);
         let source = TolerantReader::open_with_retries(&*self.files.fs, &path, Some(bytes))?;
-        let mut replacement = Replacement::begin(&self.files, name, source, bytes)?;
+        let mut replacement = Replacement::begin(&self.files, &self.repairs, name, source, bytes)?;
         // Retention takes the writer's lock before it removes a file, so it cannot miss the new one.
         let (mut staged, mut writer) = (self.staged.lock(), self.writer.lock());
         if !self.view.lock().has(name) {
@@ -119,6 +141,17 @@ impl Stream {
 }
 
 impl Streams {
+    /// Sets the free disk space below which the disk alarm is set. A repair waits if its copy would need that space.
+    pub fn set_alarm_threshold(&self, bytes: u64) {
+        self.repairs.reserved_bytes.store(bytes.saturating_add(MARGIN_BYTES), Ordering::Relaxed);
+    }
+
+    /// The free disk space that a repair must leave.
+    #[must_use]
+    pub fn reserved_bytes(&self) -> u64 {
+        self.repairs.reserved_bytes.load(Ordering::Relaxed)
+    }
+
     /// Sets whether restoring a stream may discard its end after a bad block, and quarantine the segment. Otherwise the restore fails.
     pub fn set_may_discard_bad_blocks(&self, may_discard: bool) {
         self.repairs.may_discard_bad_blocks.store(may_discard, Ordering::Relaxed);
@@ -136,7 +169,7 @@ impl Streams {
                 let replace = || {
                     let source = TolerantReader::open_with_retries(&*files.fs, &path, Some(bytes))?;
                     if source.find_bad_blocks()? {
-                        Replacement::begin(&files, name, source, bytes)?.finish()?;
+                        Replacement::begin(&files, &self.repairs, name, source, bytes)?.finish()?;
                     }
                     Ok(())
                 };

@@ -47,6 +47,11 @@ impl Files {
         self.dir.join(self.file_name(name, INDEX))
     }
 
+    /// The free disk space; `u64::MAX` if it is unknown.
+    pub(crate) fn free_bytes(&self) -> u64 {
+        self.fs.free_bytes(&self.dir).unwrap_or(u64::MAX)
+    }
+
     /// Opens a segment for reads that verify their data.
     pub(crate) fn read_segment(&self, segment: &Segment) -> io::Result<TolerantReader> {
         TolerantReader::open(&*self.fs, &self.segment(segment.name), Some(segment.bytes))

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::io::{self, IoSlice};
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::task::{Context, Poll, Waker};
 
 use parking_lot::Mutex;
@@ -16,7 +16,7 @@ use storage::{File, TolerantReader};
 
 use crate::chunk::Header;
 use crate::files::Name;
-use crate::segment::{self, FIRST_CHUNK, MAGIC, Scanner, Segment};
+use crate::segment::{self, FIRST_CHUNK, MAGIC, MAX_HEAD_BYTES, Scanner, Segment};
 use crate::stream::Stream;
 use crate::streams::Streams;
 
@@ -31,6 +31,8 @@ pub(crate) struct Repairs {
     pending: Mutex<Pending>,
     /// See [`Streams::set_may_discard_bad_blocks`].
     pub(crate) may_discard_bad_blocks: AtomicBool,
+    /// See [`Streams::set_alarm_threshold`].
+    pub(crate) reserved_bytes: AtomicU64,
 }
 
 #[derive(Default)]
@@ -261,6 +263,13 @@ impl Stream {
         self.replace_segment(defect.segment)
     }
 
+    /// The disk space that must be freed before a defect can be repaired. Only a segment with a bad block is copied.
+    #[must_use]
+    pub fn missing_space(&self, defect: Defect) -> u64 {
+        let extent = self.extent_of(defect.offset).filter(|_| defect.is_unreadable);
+        extent.map_or(0, |extent| self.repairs.missing_space(&self.files, extent.segment.bytes))
+    }
+
     /// The first offset of the next chunk in a segment that can be located after the corrupt chunk at `offset`.
     fn chunk_after(&self, segment: &Segment, offset: u64) -> Option<u64> {
         let file = self.files.read_segment(segment).ok()?;
@@ -312,6 +321,8 @@ impl Stream {
             }
             (at.position, at.offset) = (at.position + header.chunk_bytes(), header.next_offset());
         }
+        // The scanner stops at the end of a sealed segment, where a bad block can hide the next header.
+        file.read_at(&mut [0; MAX_HEAD_BYTES], at.position)?;
         Ok(Some(Defect { is_unreadable: file.bad_block().is_some(), ..at }))
     }
 

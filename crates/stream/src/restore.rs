@@ -71,7 +71,10 @@ impl Stream {
         }
         others.iter().for_each(|(name, _)| self.files.remove(*name));
         let mut segments: Vec<Segment> = kept.iter().map(|(name, bytes)| Segment::new(*name, *bytes)).collect();
-        segments.last_mut().into_iter().for_each(|last| last.bytes = cut.end);
+        segments
+            .last_mut()
+            .into_iter()
+            .for_each(|last| (last.bytes, last.is_sealed) = (cut.end, cut.has_unreadable_end));
         let own = kept.partition_point(|(name, _)| name.first_offset < end);
         self.restore_before(&kept[..own], state, Tail::Keep)?;
         let (segments, writer) = (segments.split_off(own.saturating_sub(1)), Writer::at(cut.places, cut.indexed_at));
@@ -197,7 +200,14 @@ impl Stream {
                 // The rest of a bad block stays in the file. Readers leave a segment at the first offset of the next one.
                 file_bytes = reader.truncatable_size(cut.end)?;
             } else if self.repairs.may_discard_bad_blocks.load(Ordering::Relaxed) {
-                file = Replacement::begin(files, last.name, reader, cut.end)?.finish_and_quarantine()?;
+                match Replacement::begin(files, &self.repairs, last.name, reader, cut.end) {
+                    // The file stays unchanged until the repair has space. The stream continues in a new segment.
+                    Err(error) if error.kind() == io::ErrorKind::StorageFull && next_offset != ALL => {
+                        tracing::warn!(file = %path.display(), %error, "postponed the repair of a stream segment whose end is unreadable");
+                        (cut.has_unreadable_end, file_bytes) = (true, u64::MAX);
+                    }
+                    replacement => file = replacement?.finish_and_quarantine()?,
+                }
             } else {
                 return Err(io::Error::other(error));
             }

@@ -769,6 +769,33 @@ fn a_segment_that_is_replaced_at_startup_is_recoverable_after_a_transient_read_e
 }
 
 #[test]
+fn a_segment_with_an_unreadable_end_is_sealed_until_its_copy_fits() {
+    // The last block contains the header of the small chunk, and only the end of the large one.
+    for messages in [10, 1000] {
+        let (fs, source) = (SimFs::new(1), replica(&SimFs::new(2), 1 << 20));
+        let stream = replica(&fs, 1 << 20).of(7);
+        append(&stream, messages, 6);
+        append(&source.of(7), messages, 6);
+        fs.add_bad_block(&segment_paths(&fs)[0], stream.status().bytes - 1);
+        let streams = open(&fs);
+        streams.set_may_discard_bad_blocks(true);
+        streams.set_alarm_threshold(fs.free_bytes(Path::new(DIR)).expect("the disk works"));
+        streams.restore(7, stream.state()).expect("the node starts without a copy");
+        let stream = streams.of(7);
+        append(&stream, 10, 7);
+        assert_eq!(stream.status().segments, 2, "the stream continues in a new segment");
+
+        let defect = stream.find_defect(600).expect("the disk works").expect("the chunk is unreadable");
+        let chunks = source.of(7).intact_chunks(defect.offset).expect("the disk works");
+        assert!(stream.missing_space(defect) > 0);
+        assert!(stream.patch(defect, &chunks).is_err_and(|error| error.kind() == std::io::ErrorKind::StorageFull));
+
+        streams.set_alarm_threshold(0);
+        assert!(read_with_repairs(&streams, &source).into_iter().eq(0..610 + messages), "{messages}");
+    }
+}
+
+#[test]
 fn a_lost_header_does_not_prevent_the_repair_of_later_chunks() {
     let disks = [1, 2].map(SimFs::new);
     let [streams, source] = disks.each_ref().map(|fs| replica(fs, 1 << 20));

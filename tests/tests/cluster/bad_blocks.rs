@@ -76,6 +76,25 @@ fn a_bad_block_in_every_kind_of_file_is_repaired_while_the_node_runs() {
 }
 
 #[test]
+fn a_repair_waits_for_disk_space_and_reports_the_amount() {
+    let Some(mut faults) = DiskFaults::new() else { return };
+    let cluster = cluster(&faults);
+    let node = cluster.node(0);
+    let (path, offset) = locate(&node.data_dir().join("streams"), ".segment", 17);
+    node.ctl_ok(&["set_disk_free_limit", "1000000GB"]);
+    let problems = || String::from_utf8_lossy(&node.ctl(&["problems"]).stdout).into_owned();
+    eventually("the limit applies", || problems().contains("disk alarm"));
+    faults.add_bad_block(&path, offset);
+    let mut c = Wire::open(node);
+    c.call(qos(COUNT as u16));
+    c.call(consume("stream", "tag").with(|m| m.arguments = table([("x-stream-offset", text("first"))])));
+    eventually("the problem names the missing space", || problems().contains("The repair waits for disk space"));
+    assert!(!node.log().contains("replaced a stream segment"));
+    node.ctl_ok(&["set_disk_free_limit", "1MB"]);
+    (0..COUNT).for_each(|number| assert!(c.delivery().text() == body(number), "message {number}"));
+}
+
+#[test]
 fn consumers_receive_everything_although_each_node_has_a_bad_block() {
     let Some(mut faults) = DiskFaults::new() else { return };
     let cluster = cluster(&faults);

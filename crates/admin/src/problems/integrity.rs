@@ -40,12 +40,20 @@ impl Admin {
         for corruption in integrity.unrepaired() {
             let title = format!("Node {node} has corrupt data");
             let cause = format!("{}: {}", corruption.file.display(), corruption.detail);
+            let next_step = match corruption.missing_space {
+                0 => next_step.to_owned(),
+                bytes => format!(
+                    "The repair waits for disk space for a copy of the data. Free at least {} on the file system of the data \
+                     directory, or enlarge it. The repair then continues automatically",
+                    size(bytes)
+                ),
+            };
             problems.push(problem(
                 "corruption",
                 Severity::Critical,
                 title,
                 cause,
-                next_step,
+                &next_step,
                 Some(corruption.found_at_ms),
             ));
         }

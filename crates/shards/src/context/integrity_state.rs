@@ -73,6 +73,8 @@ pub struct Corruption {
     pub bad_block: Option<u64>,
     /// An operator has declared the read errors of the file permanent. They then count as corruption.
     pub is_loss_accepted: bool,
+    /// The bytes of disk space that must be freed before the repair can continue. 0 if it does not wait for space.
+    pub missing_space: u64,
 }
 
 /// Counters since the start of the node.
@@ -198,8 +200,15 @@ impl Integrity {
         }
         tracing::error!(file = %file.display(), detail, "found corruption in stored data");
         let (detail, found_at_ms) = (detail.to_owned(), clock::system_ms());
-        let corruption =
-            Corruption { file, detail, found_at_ms, repaired_at_ms: None, bad_block, is_loss_accepted: false };
+        let corruption = Corruption {
+            file,
+            detail,
+            found_at_ms,
+            repaired_at_ms: None,
+            bad_block,
+            is_loss_accepted: false,
+            missing_space: 0,
+        };
         state.open.insert(subject, corruption);
         state.counts.found += 1;
         self.new_finding.notify_one();
@@ -211,6 +220,16 @@ impl Integrity {
         let bad_block = (error.is_refusal() && matches!(subject, Subject::Messages(_))).then_some(damage.offset);
         self.record(subject, damage.file.clone(), &format!("{} (at byte {})", damage.lost, damage.offset), bad_block);
         true
+    }
+
+    /// Records how much disk space the repair of a finding lacks.
+    pub(crate) fn set_missing_space(&self, subject: &Subject, bytes: u64) {
+        if let Some(finding) = self.state.lock().open.get_mut(subject)
+            && std::mem::replace(&mut finding.missing_space, bytes) == 0
+            && bytes > 0
+        {
+            tracing::warn!(file = %finding.file.display(), missing_bytes = bytes, "a repair waits for free disk space");
+        }
     }
 
     /// Records that the data is intact again, or is no longer needed.

@@ -116,9 +116,11 @@ async fn repair(shards: &Arc<Shards>, subject: &Subject) {
             if let FileKind::Log(number) = file.kind() {
                 shards.store().log().retire(number);
             }
+            let mut missing_space = 0;
             for shard_id in shards.table().shard_ids() {
-                move_messages(shards, shard_id, file).await;
+                missing_space += move_messages(shards, shard_id, file).await;
             }
+            shards.integrity().set_missing_space(subject, missing_space);
         }
         Subject::Stream { id, offset } => shards.store().streams().request_repair(id, offset),
         Subject::ShardSnapshot(shard_id) => _ = shards.with_replica(shard_id, Replica::request_snapshot),
@@ -143,17 +145,35 @@ fn stop_writing_to(shards: &Shards, subject: &Subject) {
     }
 }
 
-/// Moves a shard's live messages out of a corrupt file.
-async fn move_messages(shards: &Arc<Shards>, shard_id: ShardId, file: FileId) {
+/// The disk space that must be freed before `bytes` of queue messages can be copied without setting the disk alarm.
+///
+/// If the reserve is already in use, the copy can take half of the free space. Consumers and compaction need the repair to free the disk.
+fn missing_space_for(bytes: u64, free_bytes: u64, reserved_bytes: u64) -> u64 {
+    if free_bytes <= reserved_bytes && bytes <= free_bytes / 2 {
+        return 0;
+    }
+    bytes.saturating_add(reserved_bytes).saturating_sub(free_bytes)
+}
+
+/// Moves a shard's live messages out of a corrupt file. Returns the disk space that must be freed first, or 0.
+async fn move_messages(shards: &Arc<Shards>, shard_id: ShardId, file: FileId) -> u64 {
     let Some((mut repair, reader, index)) = shards.with_replica(shard_id, |it| it.start_repair(file)).flatten() else {
-        return;
+        return 0;
     };
     let fetcher = Fetcher { context: Arc::clone(shards.context()), shard_id, index, preferred: None };
+    let mut missing_space;
     let is_complete = loop {
+        let store = shards.store();
+        let free_bytes = store.fs().free_bytes(store.dir()).unwrap_or(u64::MAX);
+        missing_space = missing_space_for(repair.remaining_bytes(), free_bytes, store.streams().reserved_bytes());
+        if missing_space > 0 {
+            reader.set_repair_blocked(file, true);
+            break false;
+        }
         let copied;
         (repair, copied) = copy_batch(repair, &reader, &fetcher).await;
         if !matches!(copied, Ok(Copied::Batch)) {
-            reader.set_lacks_source(file, matches!(copied, Ok(Copied::NoSource)));
+            reader.set_repair_blocked(file, matches!(copied, Ok(Copied::NoSource) | Err(StorageError::Full { .. })));
         }
         match copied {
             Ok(Copied::Batch) => {}
@@ -171,6 +191,7 @@ async fn move_messages(shards: &Arc<Shards>, shard_id: ShardId, file: FileId) {
     }
     let moved = is_complete.then_some(moved);
     shards.table().send_to_replica(shard_id, ReplicaInput::Moved { moved, guard: Guard::default() });
+    missing_space
 }
 
 enum Copied {
@@ -208,4 +229,18 @@ async fn copy_batch(mut repair: Repair, reader: &Reader, fetcher: &Fetcher) -> (
         (repair, stored.map(|()| Copied::Batch))
     })
     .await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::missing_space_for;
+
+    #[test]
+    fn a_copy_of_messages_neither_sets_the_disk_alarm_nor_waits_for_it_to_clear() {
+        assert_eq!(missing_space_for(50, 150, 100), 0);
+        assert_eq!(missing_space_for(60, 150, 100), 10);
+        assert_eq!(missing_space_for(40, 80, 100), 0);
+        assert_eq!(missing_space_for(41, 80, 100), 61);
+        assert_eq!(missing_space_for(0, 0, 100), 0);
+    }
 }

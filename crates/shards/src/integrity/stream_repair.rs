@@ -64,6 +64,12 @@ async fn repair(shards: &Shards, id: u64, stream: &Arc<Stream>, offset: u64) -> 
         return Ok(());
     }
     shards.integrity().found(subject.clone(), path.clone(), &describe_chunk(first, defect.is_unreadable));
+    // The steps below read the whole segment, and waiting readers repeat their request every second.
+    let missing_space = blocking(stream, move |stream| Ok(stream.missing_space(defect))).await?;
+    shards.integrity().set_missing_space(&subject, missing_space);
+    if missing_space > 0 {
+        return Err(io::Error::new(io::ErrorKind::StorageFull, "the disk has no space for a copy of the segment"));
+    }
     if shards.integrity().is_loss_accepted(&path) {
         discard_unreadable_chunks(shards, stream, defect).await?;
         shards.integrity().end_acceptance(&path);
