@@ -438,6 +438,10 @@ impl Shared {
         match self.fs.open(&path) {
             Ok(file) => {
                 self.reading.lock().put(number, Arc::clone(&file));
+                // Compaction may have released the file meanwhile. A cached descriptor would keep its disk space.
+                if !self.state.read().files.contains_key(&number) {
+                    self.reading.lock().forget(number);
+                }
                 Ok(file)
             }
             // It may just have left.
