@@ -4,34 +4,14 @@
 //! streams waits for a descriptor, so that wait must not depend on a snapshot.
 
 use std::io;
-use std::time::{Duration, Instant};
 
 use crate::stream::Stream;
 use crate::streams::Streams;
 
 /// A stream with more unsynced files is synced early. A segment has two files, so only small segments reach this limit.
 const MAX_UNSYNCED_FILES: usize = 64;
-/// How long a reader can continue in a deleted segment, which keeps its disk space meanwhile. Retention can delete a segment as soon as it
-/// is full, so even a fast consumer needs some time.
-pub(crate) const DELETED_SEGMENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Streams {
-    /// Closes the deleted segments that readers have kept open for too long. Call it periodically. Blocks.
-    pub fn close_deleted_segments(&self, now: Instant) {
-        for stream in self.all() {
-            let deleted: Vec<_> = {
-                let view = stream.view.lock();
-                let is_deleted = |name| view.segments.binary_search_by_key(&name, |segment| segment.name).is_err();
-                view.reader_files().filter(|file| is_deleted(file.name)).collect()
-            };
-            for file in deleted {
-                if now.duration_since(*file.deleted_at.get_or_init(|| now)) >= DELETED_SEGMENT_TIMEOUT {
-                    file.close();
-                }
-            }
-        }
-    }
-
     /// Whether a stream waits for a file descriptor.
     #[must_use]
     pub fn lacks_descriptor(&self) -> bool {

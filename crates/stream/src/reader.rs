@@ -2,7 +2,7 @@
 
 use std::io;
 use std::os::fd::BorrowedFd;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
@@ -126,12 +126,10 @@ pub struct Reader {
     awaits_repair: bool,
 }
 
-/// The segment file that a reader has open. The stream closes it after its replacement or deletion, because an idle reader would keep
-/// its space allocated.
+/// The segment file that a reader has open. A repair of the segment or the deletion of the stream closes it, because an idle reader
+/// would keep its space allocated.
 pub(crate) struct ReaderFile {
     pub(crate) name: Name,
-    /// When the segment was first found to be deleted.
-    pub(crate) deleted_at: OnceLock<Instant>,
     file: Mutex<Option<Arc<TolerantReader>>>,
 }
 
@@ -426,7 +424,7 @@ impl Reader {
             self.ahead = (0, Bytes::new());
             let is_at_end = position >= segment.bytes;
             let file = Mutex::new(Some(Arc::new(file)));
-            let file = Arc::new(ReaderFile { name: segment.name, deleted_at: OnceLock::new(), file });
+            let file = Arc::new(ReaderFile { name: segment.name, file });
             let mut view = self.stream.view.lock();
             if view.replacements != replacements {
                 continue;
@@ -615,8 +613,7 @@ mod tests {
     use storage::SimFs;
 
     use super::*;
-    use crate::open_files::DELETED_SEGMENT_TIMEOUT;
-    use crate::{ChunkBuilder, Settings, State, Streams};
+    use crate::{ChunkBuilder, State, Streams};
 
     fn append(stream: &Stream) {
         let mut chunk = ChunkBuilder::default();
@@ -650,20 +647,6 @@ mod tests {
         assert_eq!(open_count(&files), 0);
         append(&streams.of(7));
         assert_eq!(offsets(&mut reader), [1, 2, 3]);
-    }
-
-    #[test]
-    fn an_idle_reader_closes_a_deleted_segment_after_a_timeout() {
-        let (streams, mut reader, files) = stream_in_use();
-        let (stream, now) = (streams.of(7), Instant::now());
-        stream.configure(Settings { segment_bytes: stream.status().bytes, max_bytes: Some(1), ..Settings::default() });
-        append(&stream);
-        assert_eq!(stream.retain(0).unwrap(), 1);
-        streams.close_deleted_segments(now);
-        assert_eq!(reader.next_chunk().unwrap().unwrap().header.first_offset, 1);
-        streams.close_deleted_segments(now + DELETED_SEGMENT_TIMEOUT);
-        assert_eq!(open_count(&files), 0);
-        assert_eq!(offsets(&mut reader), [3]);
     }
 
     #[test]

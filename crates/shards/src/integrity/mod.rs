@@ -20,14 +20,11 @@ use crate::shards::Shards;
 
 /// How often a node checks whether the repair that preceded its start is complete.
 const STARTUP_REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How often a node looks for deleted stream segments that are still open. It is short compared with their timeout.
-const DELETED_SEGMENTS_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Starts the scrubber, the repair tasks and the server for other replicas. They run for as long as the node does.
 pub fn start_integrity_tasks(shards: &Arc<Shards>) {
     abort_on_panic::spawn(scrubber::run(Arc::clone(shards)));
     abort_on_panic::spawn(repair::run(Arc::clone(shards)));
-    abort_on_panic::spawn(close_deleted_segments(Arc::clone(shards)));
     if shards.peers().has_links() {
         abort_on_panic::spawn(stream_repair::repair_streams(Arc::clone(shards)));
         abort_on_panic::spawn(server::serve(Arc::clone(shards)));
@@ -39,15 +36,6 @@ pub fn start_integrity_tasks(shards: &Arc<Shards>) {
     if let Some(pending) = PendingRepair::load(&**shards.store().fs(), shards.store().dir()) {
         shards.integrity().found(Subject::Startup, pending.file.clone(), &pending.detail);
         abort_on_panic::spawn(finish_startup_repair(Arc::clone(shards), pending));
-    }
-}
-
-/// Returns the disk space of the deleted stream segments that slow or idle consumers have open.
-async fn close_deleted_segments(shards: Arc<Shards>) {
-    loop {
-        tokio::time::sleep(DELETED_SEGMENTS_POLL_INTERVAL).await;
-        let (shards, now) = (Arc::clone(&shards), tokio::time::Instant::now().into_std());
-        blocking(move || shards.store().streams().close_deleted_segments(now)).await;
     }
 }
 
