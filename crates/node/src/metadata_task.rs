@@ -16,7 +16,6 @@ mod discarded;
 mod early;
 mod full_log;
 mod items;
-mod lease_lag;
 mod leases;
 mod members;
 mod mqtt;
@@ -57,7 +56,6 @@ use self::answers::Answers;
 use self::compaction::Compaction;
 use self::declarations::Logged;
 use self::items::{FORMAT, Items, decodable, of_nobody, payload, placeholder};
-use self::lease_lag::LeaseLag;
 use self::leases::{Holders, Lease};
 use self::pending::{Kept, Validity, withdrawn};
 use self::placement::PlacementState;
@@ -130,7 +128,6 @@ pub(crate) struct ReplicatedMetadata {
     /// How far all are, as they were told.
     known_to_all: Index,
     lease: Lease,
-    lease_lag: LeaseLag,
     /// The last node whose refusal was logged.
     refused: Option<u64>,
     declared_queues: DeclaredQueues,
@@ -196,7 +193,6 @@ impl ReplicatedMetadata {
             holders: Holders::default(),
             known_to_all: Index(0),
             lease: Lease::default(),
-            lease_lag: LeaseLag::default(),
             refused: None,
             declared_queues: DeclaredQueues::default(),
             placement: PlacementState::default(),
@@ -287,7 +283,6 @@ impl ReplicatedMetadata {
             self.shards.enable_dispatch_after_upgrade();
             self.close_mqtt_without_leader(now);
             self.mqtt_takeovers.remove_abandoned();
-            self.check_lease_lag();
         }
         self.look_after_leases();
         self.shards.metadata().set_propagating(!self.answers.is_known(self.state.applied));

@@ -1,4 +1,4 @@
-//! Problems of a node: maintenance mode, alarms, late metadata leases, file descriptors and certificates.
+//! Problems of a node: maintenance mode, alarms, file descriptors and certificates.
 
 use std::path::Path;
 
@@ -133,22 +133,6 @@ impl Admin {
                 "A write has been pending for more than 5 seconds. This node cannot store messages until it completes"
                     .to_owned(),
                 "Check the disk or the storage network: dmesg, iostat -x 1".to_owned(),
-            ));
-        }
-        if self.node.groups().has_late_leases() {
-            problems.push(problem(
-                "late_metadata_lease",
-                Severity::Warning,
-                format!("Node {node} receives its metadata leases too late"),
-                format!(
-                    "Its round trip to the metadata leader, plus its delay in applying metadata, exceeds 30% of cluster.election_timeout \
-                     ({} ms). It leaves its shards to other nodes if it can. Queues that stay on it can stop serving clients if their \
-                     shard uses a TTL, a length limit or dead-lettering",
-                    self.node.peers().election_timeout().as_millis()
-                ),
-                "Check the node's network and disk. If the latency is normal for this cluster, raise cluster.election_timeout on all \
-                 nodes to more than ten times the latency"
-                    .to_owned(),
             ));
         }
         let (files, most) = (number("fd_used"), number("fd_total"));

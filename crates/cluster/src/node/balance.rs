@@ -11,7 +11,6 @@
 //! A catch-up can saturate the connections of its node, and would delay all groups that the node leads. Such a node reports a reach
 //! that is lower by one, unless no other node has its reach. A node that is still starting cannot serve its shards, so it always reports
 //! the lower reach. Nodes that start together then have equal reaches. A node that serves no clients also reports the lower reach.
-//! So does a node whose metadata leases arrive too late. The metadata leader needs no such lease, so it keeps its reach.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -57,16 +56,6 @@ impl Node {
     /// Makes this node leave the leadership of its groups to the other voters, because it serves no clients.
     pub fn avoid_leadership(&mut self) {
         self.avoids_leadership = true;
-    }
-
-    /// Sets whether this node's metadata leases expire before it can use them. A shard that it leads could then serve no clients.
-    pub fn set_late_leases(&mut self, has_late_leases: bool) {
-        self.has_late_leases = has_late_leases;
-    }
-
-    /// See [`Self::set_late_leases`].
-    pub fn has_late_leases(&self) -> bool {
-        self.has_late_leases
     }
 
     /// Whether a node, this one or a peer, is about to stop.
@@ -163,8 +152,8 @@ impl Node {
         let reached = members.iter().filter(|member| **member == self.me || self.peers.is_reachable(**member)).count();
         let reached = u8::try_from(reached).unwrap_or(u8::MAX);
         let can_replace = |peer: &MemberId| self.may_lead(*peer) && self.peers.reach(*peer) >= reached;
-        let cannot_serve = self.is_starting || self.avoids_leadership || self.has_late_leases;
-        let yields = cannot_serve || (self.is_catching_up() && members.iter().any(can_replace));
+        let yields =
+            self.is_starting || self.avoids_leadership || (self.is_catching_up() && members.iter().any(can_replace));
         self.reach = reached.saturating_sub(yields.into()).max(NodeStatus::NOT_RECEIVING + 1);
         let is_outreached = members.iter().any(|member| self.peers.reach(*member) > self.reach);
         self.outreached_since = is_outreached.then(|| self.outreached_since.unwrap_or(now));

@@ -1,4 +1,4 @@
-//! Leadership transfers among nodes with slow disks, frozen disks or late metadata leases.
+//! Leadership transfers among nodes with slow and frozen disks.
 
 use std::collections::BTreeSet;
 
@@ -29,24 +29,6 @@ fn a_frozen_leader_yields_to_a_slow_voter_while_another_voter_is_frozen() {
     assert!(node.groups[&GROUP].lock().is_transferring());
     cluster.run();
     assert!(![member(first), frozen].contains(&member(leader(&cluster))));
-}
-
-#[test]
-fn a_node_with_late_leases_leads_only_if_no_other_voter_has_a_valid_lease() {
-    let mut cluster = Cluster::with_voters(3);
-    // The preferred leader takes over after five seconds.
-    let settled_leader = |cluster: &mut Cluster| {
-        (0..3).for_each(|_| cluster.run());
-        leader(cluster)
-    };
-    let preferred = settled_leader(&mut cluster);
-    cluster.nodes.iter_mut().for_each(|node| node.set_late_leases(true));
-    assert_eq!(settled_leader(&mut cluster), preferred);
-    let healthy = (preferred + 1) % 3;
-    cluster.nodes[healthy].set_late_leases(false);
-    assert_eq!(settled_leader(&mut cluster), healthy);
-    cluster.nodes[preferred].set_late_leases(false);
-    assert_eq!(settled_leader(&mut cluster), preferred);
 }
 
 #[test]

@@ -131,8 +131,6 @@ pub struct Node {
     is_starting: bool,
     /// See [`Node::avoid_leadership`].
     avoids_leadership: bool,
-    /// See [`Node::set_late_leases`].
-    has_late_leases: bool,
     /// When the disk was last found stalled. `None` after it has recovered.
     stalled_at: Option<Duration>,
     /// When each peer last had a full log or a frozen disk. A peer leaves it after `recovered_after`.
@@ -190,7 +188,6 @@ impl Node {
             draining: false,
             is_starting: false,
             avoids_leadership: false,
-            has_late_leases: false,
             stalled_at: None,
             blocked_peers: BTreeMap::new(),
             frozen_peers: BTreeSet::new(),

@@ -112,20 +112,12 @@ pub(super) struct Lease {
     granted: Option<(Duration, Index)>,
     /// When to check next whether clients use this node.
     check_at: Duration,
-    /// See [`Self::probe`].
-    is_probe_due: bool,
 }
 
 impl Lease {
     /// Adds an operation that waits for the lease.
     pub(super) fn wait(&mut self, now: Duration, reply_to: ReplyTo) {
         self.waiting.push((now, reply_to));
-    }
-
-    /// Requests one lease even if no client needs it. Like any request, it waits until an earlier grant is applied, because changes
-    /// would otherwise keep waiting for this node.
-    pub(super) fn probe(&mut self) {
-        self.is_probe_due = true;
     }
 
     /// Whether an operation waits for the lease.
@@ -161,8 +153,6 @@ impl Lease {
     pub(super) fn deadline(&self, now: Duration, lease: Duration) -> Option<Duration> {
         if self.granted.is_some() {
             None
-        } else if self.is_probe_due {
-            Some(now)
         } else if self.waiting.is_empty() {
             Some(self.check_at).filter(|_| self.until > now)
         } else {
@@ -176,7 +166,7 @@ impl Lease {
             return false;
         }
         self.check_at = now + lease / RENEWAL_DIVISOR;
-        let is_needed = std::mem::take(&mut self.is_probe_due) || !self.waiting.is_empty() || is_used();
+        let is_needed = !self.waiting.is_empty() || is_used();
         if is_needed {
             self.requested_at = Some(now);
         }
@@ -244,17 +234,6 @@ mod tests {
         assert!(!lease.should_request(ms(320), LEASE, || false), "the lease is unused");
         assert!(!lease.should_request(ms(350), LEASE, || true), "the next check is not due");
         assert_eq!(lease.deadline(ms(380), LEASE), None, "the lease may expire");
-    }
-
-    #[test]
-    fn a_probe_sends_one_request_after_the_earlier_grant_is_applied() {
-        let mut lease = Lease::default();
-        lease.record_grant(ms(10), Index(7));
-        lease.probe();
-        assert!(!lease.should_request(ms(900), LEASE, || false));
-        assert_eq!(lease.activate(Index(7), LEASE), Some(ms(370)));
-        assert!(lease.should_request(ms(900), LEASE, || false));
-        assert_eq!(lease.deadline(ms(900), LEASE), None);
     }
 
     #[test]

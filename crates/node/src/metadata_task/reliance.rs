@@ -9,8 +9,7 @@ use replication::NodeMessage;
 use storage::Index;
 use tokio::time::Instant;
 
-use super::lease_lag::LeaseLag;
-use super::{LOOK_INTERVAL, ReplicatedMetadata, leases};
+use super::{ReplicatedMetadata, leases};
 
 impl ReplicatedMetadata {
     pub(super) fn lease_time(&self) -> Duration {
@@ -26,7 +25,6 @@ impl ReplicatedMetadata {
     /// The leader is another one, or may have missed something.
     pub(super) fn greet_leader(&mut self) {
         self.lease.forget_request();
-        self.lease_lag.forget_grants();
         self.tell_leader(Progress::Applied(self.state.applied.0));
     }
 
@@ -49,7 +47,6 @@ impl ReplicatedMetadata {
             }
             Progress::Lease { asked_at_us, applied } if self.leader == Some(from) => {
                 self.lease.record_grant(Duration::from_micros(asked_at_us), Index(applied));
-                self.lease_lag.record_grant();
             }
             // This stays true after a change of leader, and may arrive before this node knows the leader.
             Progress::KnownToAll(index) => self.answers.give(Index(index)),
@@ -101,7 +98,6 @@ impl ReplicatedMetadata {
             return;
         }
         if let Some(until) = self.lease.activate(applied, lease) {
-            self.lease_lag.record_activation(until > now);
             self.shards.metadata().set_up_to_date_until(until);
             self.serve(until);
         }
@@ -111,29 +107,7 @@ impl ReplicatedMetadata {
         }
     }
 
-    /// Tells the Raft groups whether this node obtains its leases in time. Call it once per [`LOOK_INTERVAL`].
-    pub(super) fn check_lease_lag(&mut self) {
-        // The leader relies on its Raft lease, and a standby leads no shard.
-        if self.leads || self.peers.is_standby(self.peers.me()) {
-            self.lease_lag = LeaseLag::default();
-        }
-        self.lease_lag.check(LOOK_INTERVAL, self.peers.election_timeout());
-        if self.lease_lag.needs_probe() {
-            self.lease.probe();
-        }
-        let (groups, is_lagging) = (self.shards.groups(), self.lease_lag.is_lagging());
-        if is_lagging == groups.has_late_leases() {
-            return;
-        }
-        groups.set_late_leases(is_lagging);
-        if is_lagging {
-            tracing::warn!("metadata leases arrive too late; transferring leadership to nodes with a valid lease");
-        } else {
-            tracing::info!("metadata leases arrive in time again");
-        }
-    }
-
-    /// Resumes the operations that arrived before the lease expires at `until`.
+    /// Lets those go on who waited for a lease.
     pub(super) fn serve(&mut self, until: Duration) {
         let served = self.lease.take_ready(until);
         if !served.is_empty() {

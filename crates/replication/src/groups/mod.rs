@@ -276,16 +276,6 @@ impl Groups {
         self.with_node(|node, _| node.avoid_leadership());
     }
 
-    /// Sets whether this node's metadata leases expire before it can use them. It then leaves leadership to the other voters.
-    pub fn set_late_leases(&self, has_late_leases: bool) {
-        self.with_node(|node, _| node.set_late_leases(has_late_leases));
-    }
-
-    /// See [`Self::set_late_leases`].
-    pub fn has_late_leases(&self) -> bool {
-        self.node.read().as_ref().is_some_and(Node::has_late_leases)
-    }
-
     /// Sets whether this node is still starting. The other nodes then keep the leadership of their groups.
     pub fn set_starting(&self, is_starting: bool) {
         self.with_node(|node, _| node.set_starting(is_starting));
