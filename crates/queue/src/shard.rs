@@ -64,6 +64,10 @@ pub struct Shard {
     failover_timeouts: FailoverTimeouts,
     /// See [`Shard::set_available_for`].
     outage_end_ms: Option<u64>,
+    /// See [`Shard::clock_ms`].
+    clock_ms: u64,
+    /// See [`Shard::limit_time`].
+    time_limit_ms: Option<u64>,
     aliases: Aliases,
     /// The idempotent publishes that [`Shard::apply`] has accepted.
     publishes: crate::PublishIds,

@@ -87,8 +87,8 @@ impl SettingsSource for NodeEnvironment<'_> {
         u64::try_from(self.context.peers().available_for().as_millis()).unwrap_or(u64::MAX)
     }
 
-    fn has_metadata_lease(&self, check: &mut LeaseCheck) -> bool {
-        check.is_current(self.context.metadata())
+    fn current_as_of(&self, check: &mut LeaseCheck<u64>, turn: u64) -> Option<u64> {
+        check.current_as_of(self.context.metadata(), turn)
     }
 }
 

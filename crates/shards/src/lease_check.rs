@@ -53,7 +53,7 @@ impl<P: Clone> LeaseCheck<P> {
     }
 
     /// Removes the pending request if it has been answered, and returns its position.
-    pub(crate) fn take_answered(&mut self) -> Option<P> {
+    fn take_answered(&mut self) -> Option<P> {
         self.request.take_if(|(handle, _)| !handle.mailbox.is_empty()).map(|(_, position)| position)
     }
 
@@ -64,19 +64,6 @@ impl<P: Clone> LeaseCheck<P> {
             self.request = Some((Arc::clone(&handle), now));
             metadata.send(MetadataInput::CatchUp(ReplyTo { handle, token: Token(0) }));
         }
-    }
-}
-
-impl LeaseCheck {
-    /// Whether this node holds a valid lease. After `false`, the shards are woken when the next lease arrives.
-    pub(crate) fn is_current(&mut self, metadata: &MetadataHandle) -> bool {
-        if metadata.is_up_to_date() {
-            self.request = None;
-            return true;
-        }
-        self.take_answered();
-        self.request(metadata, ());
-        false
     }
 }
 
@@ -93,17 +80,6 @@ mod tests {
         assert_eq!(inputs.len(), 1);
         let Some(MetadataInput::CatchUp(reply_to)) = inputs.pop() else { panic!("the input is not a lease request") };
         reply_to.answer(Ok(metadata::Applied::Unchanged));
-    }
-
-    #[test]
-    fn expired_leases_never_prove_that_the_metadata_is_current() {
-        let (handle, mut check) = (MetadataHandle::new(tokio::time::Instant::now()), LeaseCheck::<()>::default());
-        for _ in 0..4 {
-            assert!(!check.is_current(&handle));
-            grant_expired_lease(&handle);
-        }
-        handle.set_up_to_date_until(Duration::MAX);
-        assert!(check.is_current(&handle));
     }
 
     #[test]

@@ -1,7 +1,10 @@
 //! A shard removes messages by rule only under settings that are known to be current. `docs/internals/removals.md` lists the rules.
 //!
 //! A policy may have changed while this node was cut off from the metadata leader. A turn that can remove a message therefore needs
-//! the metadata lease, and the shard serves no clients until it has the lease. Other turns do not need it.
+//! the metadata lease. Other turns do not need it.
+//!
+//! Without a valid lease, the shard requests one, and *waits*: it stops the time of its queues and applies no further inputs. A lease
+//! that has expired on arrival *covers* the inputs and deadlines up to its request, so the shard advances exactly that far.
 
 use std::collections::BTreeSet;
 
@@ -15,13 +18,24 @@ pub(crate) trait SettingsSource {
     fn take_changed_settings(&self) -> Option<BTreeSet<QueueId>>;
     /// The settings of a queue. `None` if the metadata has no record of it.
     fn queue_settings(&self, queue: QueueId) -> Option<Settings>;
-    /// See [`LeaseCheck::is_current`].
-    fn has_metadata_lease(&self, check: &mut LeaseCheck) -> bool;
+    /// See [`LeaseCheck::current_as_of`].
+    fn current_as_of(&self, check: &mut LeaseCheck<u64>, turn: u64) -> Option<u64>;
     /// For how long this node has been able to serve clients without interruption.
     fn available_for_ms(&self) -> u64;
 }
 
-/// Decides for each turn of a shard whether it may serve clients.
+/// The inputs and deadlines that precede a lease request.
+#[derive(Clone, Copy, Debug, Default)]
+struct Cutoff {
+    /// The turn that sent the request. The inputs of a turn have arrived before it begins.
+    turn: u64,
+    /// The lower bound of the cluster time in that turn.
+    time_ms: u64,
+    /// The number of this node's first batch after that turn. Only a durable shard sets it.
+    next_own_batch: u64,
+}
+
+/// Decides which inputs and deadlines a shard may apply.
 #[derive(Debug, Default)]
 pub(crate) struct SettingsGate {
     /// A queue has had a TTL, a length limit, an expiry or a message with its own TTL, so any turn can remove messages.
@@ -29,22 +43,30 @@ pub(crate) struct SettingsGate {
     /// A queue has had an expiry.
     has_expiry: bool,
     /// A queue has had a delivery limit.
-    pub(crate) has_delivery_limit: bool,
+    has_delivery_limit: bool,
     /// A queue has been set to deliver before the sync.
     pub(crate) delivers_early: bool,
     /// The queues that this node's metadata lacked when it became the leader. They have placeholder settings.
     undeclared: Vec<QueueId>,
-    /// The result of this turn's check of the lease.
-    is_current: Option<bool>,
+    /// The number of this turn, from 1.
+    turn: u64,
+    /// This turn has found a valid lease, or waits.
+    is_checked: bool,
+    /// The pending lease request. The shard waits exactly while it is set.
+    requested: Option<Cutoff>,
+    /// The last request whose lease had expired on arrival.
+    covered: Cutoff,
+    /// The shard has waited ever since that request, so `covered` includes the time of the queues and all applied inputs.
+    is_state_covered: bool,
     /// The node has not received a lease since it became the leader of the shard.
     awaits_first_lease: bool,
-    lease: LeaseCheck,
+    lease: LeaseCheck<u64>,
 }
 
 impl SettingsGate {
     /// A gate that is closed until the node has had the lease once. A new leader could otherwise miss a pause or a group policy.
     pub(crate) fn for_new_leader(undeclared: Vec<QueueId>) -> Self {
-        Self { is_current: Some(false), awaits_first_lease: true, undeclared, ..Self::default() }
+        Self { awaits_first_lease: true, undeclared, ..Self::default() }
     }
 
     /// Records that a queue has these settings.
@@ -62,46 +84,124 @@ impl SettingsGate {
         self.is_always_required = true;
     }
 
-    /// The turn needs the lease and does not have it.
+    /// The queues must not be served, because that could remove messages under superseded settings.
     #[inline]
     pub(crate) fn is_closed(&self) -> bool {
-        self.is_current == Some(false)
+        self.awaits_first_lease || (self.is_waiting() && self.is_always_required && !self.is_state_covered)
+    }
+
+    /// A lease request is pending, and only covered inputs are admitted. The response wakes the shard.
+    #[inline]
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.requested.is_some()
+    }
+
+    /// The number of this turn. An input that has to wait keeps it for [`Self::covers_turn`].
+    #[inline]
+    pub(crate) fn turn(&self) -> u64 {
+        self.turn
+    }
+
+    /// Whether an expired lease covers the inputs that arrived in this turn. Turn 0 is always covered.
+    #[inline]
+    pub(crate) fn covers_turn(&self, turn: u64) -> bool {
+        turn <= self.covered.turn
+    }
+
+    /// Whether an expired lease covers the batch of this node that has this number.
+    #[inline]
+    pub(crate) fn covers_own_batch(&self, number: u64) -> bool {
+        number < self.covered.next_own_batch
+    }
+
+    /// The time up to which an expired lease covers deadlines.
+    pub(crate) fn covered_until_ms(&self) -> u64 {
+        self.covered.time_ms
     }
 
     /// Applies the policies that have changed, and checks the lease if the turn is already known to need it.
     pub(crate) fn begin_turn(&mut self, source: &impl SettingsSource, shard: &mut Shard) {
-        let mut was_closed = self.is_current.take() == Some(false);
-        // Even an expired lease covers the changes before the election. A turn that can remove messages still needs a valid one.
-        if self.awaits_first_lease && self.lease.take_answered().is_some() {
-            (self.awaits_first_lease, was_closed) = (false, false);
-        }
+        self.turn += 1;
+        self.is_checked = false;
         self.apply_changes(source, shard);
-        if was_closed || self.is_always_required {
-            self.require(source, shard);
+        if self.is_always_required || self.awaits_first_lease || self.is_waiting() {
+            self.check(source, shard);
         }
         if self.has_expiry {
             shard.set_available_for(source.available_for_ms());
         }
     }
 
-    /// Whether these ops may be applied in this turn.
+    /// Records the number of this node's next batch. A request of this turn covers the earlier batches.
     #[inline]
-    pub(crate) fn admits(&mut self, ops: &[Op], source: &impl SettingsSource, shard: &mut Shard) -> bool {
-        self.is_current.unwrap_or_else(|| {
-            let is_required = self.is_always_required || ops.iter().any(|op| self.can_remove(op, shard));
-            !is_required || self.require(source, shard)
-        })
+    pub(crate) fn end_turn(&mut self, next_own_batch: u64) {
+        if let Some(requested) = self.requested.as_mut().filter(|requested| requested.turn == self.turn) {
+            requested.next_own_batch = next_own_batch;
+        }
     }
 
-    /// Checks the lease once per turn. Returns whether the settings of the shard's queues are current.
-    pub(crate) fn require(&mut self, source: &impl SettingsSource, shard: &mut Shard) -> bool {
-        if self.is_current.is_none() {
-            // The lease covers the changes that were applied before it was checked.
-            self.is_current = Some(source.has_metadata_lease(&mut self.lease));
-            self.awaits_first_lease &= self.is_closed();
-            self.apply_changes(source, shard);
+    /// Whether the ops of an input may be applied in this turn. `is_covered` says whether an expired lease covers the input.
+    #[inline]
+    pub(crate) fn admits(
+        &mut self,
+        ops: &[Op],
+        is_covered: bool,
+        source: &impl SettingsSource,
+        shard: &mut Shard,
+    ) -> bool {
+        if !self.is_checked
+            && (self.is_always_required || (!is_covered && ops.iter().any(|op| self.can_remove(op, shard))))
+        {
+            self.check(source, shard);
         }
-        !self.is_closed()
+        !self.is_waiting() || (is_covered && !self.is_closed())
+    }
+
+    /// Like [`Self::admits`], for the end of another node's connections. The requeue can exceed a delivery limit or a length limit.
+    pub(crate) fn admits_departure(
+        &mut self,
+        is_covered: bool,
+        source: &impl SettingsSource,
+        shard: &mut Shard,
+    ) -> bool {
+        self.admits(&[Op::Abandon], is_covered, source, shard)
+    }
+
+    /// Whether the queues may be served. It checks the lease if the shard has begun to need it during this turn.
+    #[inline]
+    pub(crate) fn admits_deliveries(&mut self, source: &impl SettingsSource, shard: &mut Shard) -> bool {
+        self.admits(&[], true, source, shard)
+    }
+
+    /// Checks the lease, and requests the next one if the shard needs it. A lease covers the changes that were applied before the check.
+    fn check(&mut self, source: &impl SettingsSource, shard: &mut Shard) {
+        loop {
+            let as_of = source.current_as_of(&mut self.lease, self.turn);
+            self.apply_changes(source, shard);
+            let Some(turn) = as_of else { return self.wait(shard) };
+            self.awaits_first_lease = false;
+            // A request is never answered in its own turn, so this turn's number stands for a valid lease.
+            self.is_checked = turn == self.turn;
+            let expired = self.requested.take().filter(|_| !self.is_checked);
+            self.covered = expired.unwrap_or(self.covered);
+            // Without a TTL or a limit, only single inputs need a lease.
+            self.is_state_covered = expired.is_some() && self.is_always_required;
+            shard.limit_time(self.is_state_covered.then_some(self.covered.time_ms));
+            if !self.is_state_covered {
+                return;
+            }
+        }
+    }
+
+    /// Records the cutoff of a request that has just been sent. An earlier request that is still pending keeps its cutoff.
+    fn wait(&mut self, shard: &mut Shard) {
+        self.is_checked = true;
+        if self.requested.is_none() {
+            self.requested = Some(Cutoff { turn: self.turn, time_ms: shard.clock_ms(), ..self.covered });
+            if !self.is_state_covered {
+                shard.limit_time(Some(shard.clock_ms()));
+            }
+        }
     }
 
     /// Applies the settings that have changed in this node's metadata.
@@ -135,5 +235,51 @@ impl SettingsGate {
             Op::Abandon => self.has_delivery_limit,
             _ => false,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use queue::{Intervals, QueueLimits};
+
+    use super::*;
+    use crate::test_support::{CONSUMER, FakeNode, QUEUE, publish};
+
+    #[test]
+    fn an_expired_lease_covers_only_the_inputs_and_the_time_before_its_request() {
+        let (node, mut shard, mut gate) = (FakeNode::default(), Shard::new(), SettingsGate::default());
+        node.expire_metadata_lease();
+        gate.note_message_ttl();
+        for (now_ms, next_own_batch) in [(100, 3), (200, 5)] {
+            shard.set_now(now_ms);
+            gate.begin_turn(&&node, &mut shard);
+            gate.end_turn(next_own_batch);
+            assert!(gate.is_closed());
+        }
+        node.grant_expired_lease();
+        gate.begin_turn(&&node, &mut shard);
+        assert!(!gate.is_closed() && gate.is_waiting());
+        assert!(gate.covers_turn(1) && !gate.covers_turn(2));
+        assert!(gate.covers_own_batch(2) && !gate.covers_own_batch(3));
+        assert_eq!(gate.covered_until_ms(), 100);
+        assert!(gate.admits(&[publish(1)], true, &&node, &mut shard));
+        assert!(!gate.admits(&[publish(1)], false, &&node, &mut shard));
+    }
+
+    #[test]
+    fn a_limit_that_follows_uncovered_inputs_needs_another_lease() {
+        let (node, mut shard, mut gate) = (FakeNode::default(), Shard::new(), SettingsGate::default());
+        let sequences = Intervals::default();
+        let reject = [Op::Settle { queue: QUEUE, consumer: CONSUMER, outcome: Outcome::Discard, sequences }];
+        node.expire_metadata_lease();
+        gate.begin_turn(&&node, &mut shard);
+        assert!(!gate.admits(&reject, false, &&node, &mut shard));
+        node.grant_expired_lease();
+        gate.begin_turn(&&node, &mut shard);
+        assert!(gate.admits(&reject, true, &&node, &mut shard));
+        assert!(gate.admits(&[publish(1)], false, &&node, &mut shard));
+        let limits = QueueLimits { max_length: Some(1), ..QueueLimits::default() };
+        gate.note(&Settings { limits: Some(Box::new(limits)), ..Settings::default() });
+        assert!(!gate.admits_deliveries(&&node, &mut shard));
     }
 }

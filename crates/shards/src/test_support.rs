@@ -1,13 +1,14 @@
 //! A fake node for the unit tests of the forwarder and the leader.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
 use cluster::MemberId;
-use inboxes::{Event, Request};
+use inboxes::{Event, MetadataInput, Request};
 use queue::{Batch, ConsumerId, ConsumerSpec, Effect, Enqueue, MessageRef, Op, QueueId, Settings, Targets, Token};
+use replication::MetadataHandle;
 
 use crate::connections::ShardConnections;
 use crate::forwarder::{PendingBatch, Transport};
@@ -46,6 +47,8 @@ pub(crate) struct FakeNode {
     pub(crate) session: Cell<u64>,
     pub(crate) resumed_at: Cell<Duration>,
     pub(crate) is_lease_expired: Cell<bool>,
+    /// Set if the node has no valid metadata lease.
+    pub(crate) lagging_metadata: OnceCell<MetadataHandle>,
     pub(crate) is_log_full: Cell<bool>,
     pub(crate) is_draining: Cell<bool>,
     pub(crate) is_cut_off: Cell<bool>,
@@ -65,6 +68,22 @@ pub(crate) struct FakeNode {
     pub(crate) effects: RefCell<Vec<Effect>>,
     /// The events for other nodes, each with its session.
     pub(crate) events: RefCell<Vec<(u64, Event)>>,
+}
+
+impl FakeNode {
+    /// The node never has a valid metadata lease again.
+    pub(crate) fn expire_metadata_lease(&self) {
+        self.lagging_metadata.get_or_init(|| MetadataHandle::new(tokio::time::Instant::now()));
+    }
+
+    /// Answers the only pending lease request.
+    pub(crate) fn grant_expired_lease(&self) {
+        let mut inputs = Vec::new();
+        self.lagging_metadata.get().expect("the lease has expired").mailbox().take(&mut inputs);
+        assert_eq!(inputs.len(), 1);
+        let Some(MetadataInput::CatchUp(reply_to)) = inputs.pop() else { panic!("the input is not a lease request") };
+        reply_to.answer(Ok(metadata::Applied::Unchanged));
+    }
 }
 
 impl Transport for &FakeNode {
@@ -113,8 +132,8 @@ impl SettingsSource for &FakeNode {
         u64::MAX
     }
 
-    fn has_metadata_lease(&self, _: &mut LeaseCheck) -> bool {
-        true
+    fn current_as_of(&self, check: &mut LeaseCheck<u64>, turn: u64) -> Option<u64> {
+        self.lagging_metadata.get().map_or(Some(turn), |metadata| check.current_as_of(metadata, turn))
     }
 }
 

@@ -108,7 +108,8 @@ impl Shard {
 
     /// Begins a turn at this time in milliseconds since the Unix epoch. An earlier time than the last one is ignored.
     pub fn set_now(&mut self, now_ms: u64) {
-        self.work.now = self.work.now.max(now_ms);
+        self.clock_ms = self.clock_ms.max(self.work.now).max(now_ms);
+        self.work.now = self.work.now.max(self.clock_ms.min(self.time_limit_ms.unwrap_or(u64::MAX)));
         (self.work.slice, self.work.get_bytes) = (Slice::default(), 0);
         self.lag.begin_turn();
         self.oldest_cached_ms.get_or_insert(self.work.now);
@@ -135,6 +136,20 @@ impl Shard {
         }
     }
 
+    /// The latest time that was passed to [`Shard::set_now`], regardless of [`Shard::limit_time`].
+    #[must_use]
+    pub fn clock_ms(&self) -> u64 {
+        self.clock_ms
+    }
+
+    /// Stops the time with which deadlines are compared at `limit_ms`, or lets it follow the clock again. Later deadlines and timers
+    /// wait. New messages and uses still get the current time. [`Shard::reset`] removes the limit.
+    pub fn limit_time(&mut self, limit_ms: Option<u64>) {
+        if std::mem::replace(&mut self.time_limit_ms, limit_ms) != limit_ms {
+            self.set_time((self.clock_ms, self.work.latest()));
+        }
+    }
+
     /// Whether a queue has work left that did not fit into the time slice.
     #[must_use]
     pub fn has_unfinished_work(&self) -> bool {
@@ -147,7 +162,8 @@ impl Shard {
         if self.has_unfinished_work() || self.lag.has_caught_up {
             return Some(self.work.now);
         }
-        self.timers.first().map(|&(deadline, _)| deadline)
+        let deadline = self.timers.first().map(|&(deadline, _)| deadline);
+        deadline.filter(|&deadline| self.time_limit_ms.is_none_or(|limit_ms| deadline <= limit_ms))
     }
 
     /// Serves the queues that have work.

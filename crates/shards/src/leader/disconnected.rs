@@ -10,8 +10,6 @@ use super::{Context, Environment};
 use crate::connections::{ShardConnections, sessions};
 use crate::settings_gate::SettingsGate;
 
-/// The delay before a requeue that lacked the metadata lease is repeated.
-const LEASE_RETRY_MS: u64 = 100;
 /// The longest timeout, about 49 days. It keeps the deadline within the range of the timer.
 const MAX_TIMEOUT_MS: u64 = u32::MAX as u64;
 
@@ -60,12 +58,13 @@ impl DisconnectedNodes {
             if now_ms < disconnected.due_at_ms {
                 return true;
             }
-            // The requeue counts against delivery limits.
-            if settings.has_delivery_limit && !settings.require(&cx.env, cx.queues) {
-                disconnected.due_at_ms = now_ms + LEASE_RETRY_MS;
-                return true;
+            if settings.admits_departure(false, &cx.env, cx.queues) {
+                return disconnected.end_expired(now_ms, cx);
             }
-            disconnected.end_expired(now_ms, cx)
+            let covered_ms = settings.covered_until_ms();
+            let is_admitted =
+                disconnected.due_at_ms <= covered_ms && settings.admits_departure(true, &cx.env, cx.queues);
+            !is_admitted || disconnected.end_expired(covered_ms, cx)
         });
     }
 }

@@ -25,7 +25,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cluster::{MemberId, ProposeError, Proposed};
 use durable::{BatchId, BatchResult, BatchResults, Runs, follower_settings};
-use inboxes::{LeaderInput, Payload};
+use inboxes::Payload;
 use queue::{Batch, Effect, FailoverTimeouts, Machine, Op, PublishId, QueueId, Settings, Shard};
 use rustc_hash::FxHashMap;
 
@@ -34,6 +34,7 @@ use self::disconnected::DisconnectedNodes;
 use self::proposals::Proposals;
 use self::replies::WithheldReplies;
 use self::reports::Reports;
+pub(crate) use self::requests::DeferredInput;
 use self::settlements::Settlements;
 use crate::connections::ShardConnections;
 use crate::forwarder::{Forwarder, Transport};
@@ -102,7 +103,7 @@ pub(crate) struct Context<'a, E> {
     /// The effects that are not dispatched yet.
     pub(crate) effects: &'a mut Vec<Effect>,
     /// The inputs of other nodes that could not be served yet, in their order of arrival.
-    pub(crate) deferred: &'a mut Vec<LeaderInput>,
+    pub(crate) deferred: &'a mut Vec<DeferredInput>,
 }
 
 /// The facts from which a leader starts.
@@ -133,7 +134,7 @@ pub(crate) struct Leader {
     disconnected: DisconnectedNodes,
     /// This node's own batches from this number on have not been served in this term.
     next_own: u64,
-    /// Closed while a turn needs the metadata lease and does not have it.
+    /// Holds back the inputs and deadlines that no metadata lease covers.
     settings: SettingsGate,
     batches: OpenBatches,
     proposals: Proposals,
@@ -174,6 +175,7 @@ impl Leader {
                 awaited_until_ms: started_ms + election.hello_timeout_ms,
                 disconnected: BTreeSet::new(),
                 due_at_ms: Some(started_ms),
+                ended_at_ms: None,
             },
             settings: SettingsGate::for_new_leader(undeclared),
             results: cx.applied.results.clone(),
@@ -210,6 +212,7 @@ impl Leader {
             }
         }
         leader.begin_turn(cx);
+        cx.deferred.iter_mut().for_each(|deferred| deferred.turn = leader.settings.turn());
         leader.receive_deferred(cx);
         leader
     }
@@ -228,7 +231,7 @@ impl Leader {
     /// When the leader needs a turn even without input.
     pub(crate) fn next_timer(&self, queues: &Shard) -> Option<u64> {
         let entry = self.is_entry_due().then_some(0);
-        let requeue = self.disconnected.due_at_ms();
+        let requeue = self.disconnected.due_at_ms().filter(|_| !self.settings.is_waiting());
         [queues.next_timer(), entry, self.reports.due_at_ms, requeue, self.retry_at_ms, self.settlements.due_at_ms()]
             .into_iter()
             .flatten()
@@ -255,9 +258,15 @@ impl Leader {
     /// Serves the waiting batches, delivers, and closes the entry if it is due. [`Self::propose`] must follow.
     pub(crate) fn end_turn(&mut self, now_ms: u64, cx: &mut Context<'_, impl Environment>) {
         if self.reports.await_disconnected(now_ms, &cx.env) {
+            self.reports.ended_at_ms = None;
             cx.queues.await_reports();
         }
         if self.reports.expire(now_ms, &cx.env) {
+            self.reports.ended_at_ms = Some(now_ms);
+        }
+        // The limits then apply to the messages that the late nodes held.
+        let is_covered = |at_ms: &mut u64| !self.settings.is_waiting() || *at_ms <= self.settings.covered_until_ms();
+        if self.reports.ended_at_ms.take_if(is_covered).is_some() {
             cx.queues.end_reports();
         }
         if self.disconnected.due_at_ms().is_some() {
@@ -269,12 +278,13 @@ impl Leader {
             self.receive_deferred(cx);
             self.serve_own(cx);
             // A batch may have found that the settings are not current.
-            if !self.settings.is_closed() {
+            if self.settings.admits_deliveries(&cx.env, cx.queues) {
                 cx.queues.deliver(cx.connections, cx.effects);
             }
         }
         self.dispatch(cx);
         self.close_entry_if_due(now_ms, cx);
+        self.settings.end_turn(cx.forwarder.next_number());
     }
 
     /// Logs the deletions among the effects, and dispatches the other effects.
@@ -386,7 +396,7 @@ impl Leader {
     /// A message with its own TTL has been enqueued.
     pub(crate) fn note_message_ttl(&mut self, cx: &mut Context<'_, impl Environment>) {
         self.settings.note_message_ttl();
-        self.settings.require(&cx.env, cx.queues);
+        self.settings.admits_deliveries(&cx.env, cx.queues);
     }
 
     /// The entry at this position has been applied. It may be an earlier leader's.

@@ -25,6 +25,8 @@ pub(super) struct Reports {
     pub(super) disconnected: BTreeSet<MemberId>,
     /// When [`Self::expire`] is due. `None` once no node is late.
     pub(super) due_at_ms: Option<u64>,
+    /// Since when no node is late, until a metadata lease covers that time and the queues stop waiting.
+    pub(super) ended_at_ms: Option<u64>,
 }
 
 impl Reports {

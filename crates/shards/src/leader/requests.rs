@@ -12,16 +12,39 @@ use super::{Context, Environment, Leader};
 use crate::connections::sessions::{self, ForwardedBatch};
 use crate::forwarder::PendingBatch;
 
+/// An input of another node that could not be served yet.
+pub(crate) struct DeferredInput {
+    /// The leader's turn in which it arrived. A new leader sets it to its first turn.
+    pub(crate) turn: u64,
+    pub(crate) input: LeaderInput,
+}
+
+impl DeferredInput {
+    /// The node that the input concerns.
+    pub(crate) fn node(&self) -> MemberId {
+        let (LeaderInput::Forwarded { from, .. } | LeaderInput::ForwarderLost(from)) = &self.input;
+        *from
+    }
+
+    fn starts_or_ends_session(&self) -> bool {
+        matches!(
+            self.input,
+            LeaderInput::Forwarded { request: Request::Hello { .. }, .. } | LeaderInput::ForwarderLost(_)
+        )
+    }
+}
+
 impl Leader {
     /// Serves the new batches of this node's clients.
     pub(crate) fn serve_own(&mut self, cx: &mut Context<'_, impl Environment>) {
-        if !self.may_serve(&cx.env) {
+        if !self.may_serve(&cx.env) || (self.settings.is_waiting() && !self.settings.covers_own_batch(self.next_own)) {
             return;
         }
         let pending = cx.forwarder.pending_from(self.next_own);
         self.proposals.entry.reserve(pending.iter().map(|pending| &*pending.batch));
         for PendingBatch { number, batch } in pending {
-            if !self.settings.admits(&batch.ops, &cx.env, cx.queues) {
+            let is_covered = self.settings.covers_own_batch(number);
+            if !self.settings.admits(&batch.ops, is_covered, &cx.env, cx.queues) {
                 return;
             }
             self.next_own = number + 1;
@@ -30,15 +53,19 @@ impl Leader {
     }
 
     pub(super) fn receive_deferred(&mut self, cx: &mut Context<'_, impl Environment>) {
-        for input in std::mem::take(cx.deferred) {
-            self.receive(input, cx);
+        for DeferredInput { turn, input } in std::mem::take(cx.deferred) {
+            self.receive_from_turn(turn, input, cx);
         }
     }
 
     /// Handles a forwarder's request or its loss, or defers it to a later turn.
     pub(crate) fn receive(&mut self, input: LeaderInput, cx: &mut Context<'_, impl Environment>) {
-        if !self.admits(&input, cx) {
-            return cx.deferred.push(input);
+        self.receive_from_turn(self.settings.turn(), input, cx);
+    }
+
+    fn receive_from_turn(&mut self, turn: u64, input: LeaderInput, cx: &mut Context<'_, impl Environment>) {
+        if !self.admits(&input, self.settings.covers_turn(turn), cx) {
+            return cx.deferred.push(DeferredInput { turn, input });
         }
         let (from, session, request) = match input {
             LeaderInput::Forwarded { from, session, request } => (from, session, request),
@@ -76,14 +103,15 @@ impl Leader {
     }
 
     /// Whether an input may be handled now. Only the start and the end of a session overtake deferred requests.
-    fn admits(&mut self, input: &LeaderInput, cx: &mut Context<'_, impl Environment>) -> bool {
+    fn admits(&mut self, input: &LeaderInput, is_covered: bool, cx: &mut Context<'_, impl Environment>) -> bool {
         match input {
             LeaderInput::Forwarded { from, request: Request::Hello { .. }, .. } | LeaderInput::ForwarderLost(from) => {
-                // The end of a forwarder's connections counts against delivery limits.
+                if cx.deferred.iter().any(|earlier| earlier.node() == *from && earlier.starts_or_ends_session()) {
+                    return false;
+                }
                 let has_connections =
                     cx.connections.sessions.has_connections(*from) || self.disconnected.contains(*from);
-                let can_remove = self.settings.has_delivery_limit && has_connections;
-                !can_remove || self.settings.require(&cx.env, cx.queues)
+                !has_connections || self.settings.admits_departure(is_covered, &cx.env, cx.queues)
             }
             _ if !cx.deferred.is_empty() || !self.may_serve(&cx.env) => false,
             LeaderInput::Forwarded { request: Request::Batch(batch), .. } => {
@@ -99,9 +127,9 @@ impl Leader {
                 });
                 // The declaration may have been applied during this turn.
                 self.settings.apply_changes(&cx.env, cx.queues);
-                knows_queues && self.settings.admits(&batch.ops, &cx.env, cx.queues)
+                knows_queues && self.settings.admits(&batch.ops, is_covered, &cx.env, cx.queues)
             }
-            LeaderInput::Forwarded { .. } => true,
+            LeaderInput::Forwarded { .. } => self.settings.admits(&[], is_covered, &cx.env, cx.queues),
         }
     }
 }

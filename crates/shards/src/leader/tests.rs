@@ -1,7 +1,7 @@
 //! The numbers refer to the broker's failover rules in `docs/internals/replication.md`.
 
 use durable::entry::{self, LogOp};
-use inboxes::{Event, Request, ShardSlot};
+use inboxes::{Event, LeaderInput, Request, ShardSlot};
 use queue::{CommittedMessage, Overflow, QueueLimits, Reply, Token};
 use storage::{FileId, FileNumber, Index, Location, Term};
 
@@ -18,7 +18,7 @@ struct Fixture {
     forwarder: Forwarder,
     connections: ShardConnections,
     effects: Vec<Effect>,
-    deferred: Vec<LeaderInput>,
+    deferred: Vec<DeferredInput>,
     settings: Settings,
     /// The nodes that do not report to the next leader.
     late: BTreeSet<MemberId>,
@@ -106,6 +106,26 @@ impl Fixture {
     fn send(&mut self, number: u64, ops: impl Into<Vec<Op>>) -> Vec<Event> {
         self.receive(Request::Batch(batch(number, ops)));
         self.turn()
+    }
+
+    fn begin_turn(&mut self) {
+        self.queues.set_now(self.now_ms);
+        let (leader, mut cx) = self.split();
+        leader.begin_turn(&mut cx);
+    }
+
+    /// Answers the lease request with an expired lease, and runs the turns that serve and commit the covered inputs.
+    fn serve_with_expired_lease(&mut self) -> Vec<Event> {
+        self.node.grant_expired_lease();
+        self.begin_turn();
+        let mut events = self.turn();
+        for _ in 0..3 {
+            self.begin_turn();
+            // The fixture does not apply reservations from the log.
+            self.queues.note_handed_out(QUEUE, queue::Sequence(100));
+            events.extend(self.commit());
+        }
+        events
     }
 
     /// Ends a turn, and returns its events for the current session.
@@ -736,4 +756,40 @@ fn a_consumer_that_an_uncommitted_deletion_has_cancelled_is_not_adopted() {
     assert!(it.queues.is_ended(QUEUE));
     it.fail_over();
     assert_eq!(it.queues.queue(QUEUE).map(|queue| queue.counts().consumers), Some(0));
+}
+
+#[test]
+fn expired_leases_confirm_and_deliver_the_batches_that_precede_their_requests() {
+    let mut it = Fixture::new(Some(QueueLimits { max_length: Some(10), ..QueueLimits::default() }));
+    it.send(1, [consume()]);
+    it.node.expire_metadata_lease();
+    for number in [2, 3] {
+        it.begin_turn();
+        it.forwarder.submit(batch(70 + number, [publish(1)]));
+        assert_events!(it.send(number, [publish(1)]), []);
+    }
+    for expected in [2, 3] {
+        assert_events!(it.node.effects.take(), []);
+        let events = it.serve_with_expired_lease();
+        assert!(matches!(events[..], [Event::BatchDone { number, .. }] if number == expected), "{events:?}");
+        let effects = it.node.effects.take();
+        assert_eq!(effects.iter().filter(|it| matches!(it, Effect::BatchDone { .. })).count(), 1);
+        assert_eq!(effects.iter().filter(|it| matches!(it, Effect::Deliver(_))).count(), 2);
+    }
+}
+
+#[test]
+fn the_loss_of_a_node_requeues_only_under_a_lease_that_was_requested_after_it() {
+    let mut it = Fixture::new(Some(QueueLimits { max_length: Some(10), ..QueueLimits::default() }));
+    it.send(1, [consume()]);
+    it.node.expire_metadata_lease();
+    it.begin_turn();
+    it.turn();
+    it.begin_turn();
+    it.lose_forwarder();
+    it.turn();
+    for consumers in [1, 0] {
+        it.serve_with_expired_lease();
+        assert_eq!(it.queues.queue(QUEUE).unwrap().counts().consumers, consumers);
+    }
 }

@@ -77,7 +77,11 @@ impl MemoryShard {
         let taken = inputs.len();
         self.turn(context, &mut inputs);
         if !inputs.is_empty() {
-            mailbox.put_back(&mut inputs);
+            if self.held.as_mut().is_some_and(|held| held.take_back(&mut inputs)) {
+                mailbox.send(ShardInput::Wake);
+            } else {
+                mailbox.put_back(&mut inputs);
+            }
         }
         if let Disk::Spill(spill, _) = &mut self.connections.disk
             && context.body_cache().is_disk_short()

@@ -20,7 +20,7 @@ use crate::clients::Clients;
 use crate::connections::ShardConnections;
 use crate::context::ShardContext;
 use crate::environment::NodeEnvironment;
-use crate::leader::{Context, Election, Leader};
+use crate::leader::{Context, DeferredInput, Election, Leader};
 use crate::replica_snapshot::Restored;
 use crate::replica_state::ReplicaState;
 use crate::streams::appends::StreamAppends;
@@ -39,7 +39,7 @@ pub(crate) struct Replica {
     /// The monotonic time at which this replica opened.
     opened_ms: u64,
     /// The requests of forwarders that wait until this node may serve them. None has arrived before the current term.
-    deferred: Vec<LeaderInput>,
+    deferred: Vec<DeferredInput>,
     /// The effects that are not dispatched yet. Only an inline turn leaves any.
     effects: Vec<Effect>,
     /// The applied index, if it has advanced in this turn.
@@ -194,7 +194,7 @@ impl Replica {
             (Some(leader), mut cx) => leader.receive(input, &mut cx),
             _ if matches!(input, LeaderInput::ForwarderLost(_)) => {}
             // The forwarder can learn of this node's election first.
-            _ => self.deferred.push(input),
+            _ => self.deferred.push(DeferredInput { turn: 0, input }),
         }
     }
 
@@ -218,8 +218,7 @@ impl Replica {
     pub(crate) fn link_changed(&mut self, node: MemberId, is_up: bool, connections: &mut ShardConnections) {
         if is_up {
             connections.sessions.await_hello(node);
-            self.deferred
-                .retain(|(LeaderInput::Forwarded { from, .. } | LeaderInput::ForwarderLost(from))| *from != node);
+            self.deferred.retain(|deferred| deferred.node() != node);
         } else if let Some(leader) = &mut self.leader {
             leader.stop_awaiting(node);
         }
