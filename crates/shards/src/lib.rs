@@ -16,6 +16,7 @@ mod clients;
 mod connections;
 mod context;
 pub mod discarded;
+mod early_deletions;
 mod environment;
 mod fetch;
 mod forwarder;

@@ -19,7 +19,7 @@ use storage::{FileSystem, StorageError};
 use stream::State;
 use topology::ShardId;
 
-use crate::catch_up::deletions::EarlyDeletions;
+use crate::early_deletions::EarlyDeletions;
 use crate::streams::appends;
 use crate::streams::states::{StreamStates, prepend_states, split_states, states_of, streams_of};
 

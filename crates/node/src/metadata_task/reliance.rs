@@ -50,7 +50,7 @@ impl ReplicatedMetadata {
             }
             // This stays true after a change of leader, and may arrive before this node knows the leader.
             Progress::KnownToAll(index) => self.answers.give(Index(index)),
-            // From or for somebody who does not lead any more.
+            // The message is from or for a former leader.
             _ => {}
         }
     }

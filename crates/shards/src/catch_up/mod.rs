@@ -3,7 +3,6 @@
 //! The leader sends a manifest, and the follower fetches what it lacks (`incremental.rs`). While a node of an earlier release is
 //! connected, the leader sends a full transfer with all messages instead (`legacy/`).
 
-pub(crate) mod deletions;
 mod incremental;
 mod legacy;
 mod manifest;
@@ -23,11 +22,11 @@ use runtime::{abort_on_panic, background};
 use storage::{Entry, GroupId, Index, Log, Operation, Placed, StorageError, Submission, Term, Ticket};
 use tokio::sync::watch;
 
-use self::deletions::EarlyDeletions;
 use self::incremental::CatchUp;
 use self::legacy::streams::{IncomingStreams, OutgoingStreams};
 use self::legacy::{Incoming, Outgoing};
 use self::manifest::{MAX_MANIFEST_BYTES, Manifest};
+use crate::early_deletions::EarlyDeletions;
 use crate::replica_snapshot::{self, Restored, remove_checkpoint};
 use crate::replica_state::ReplicaState;
 use crate::streams::states::{states_of, streams_of};

@@ -2,7 +2,7 @@
 //!
 //! The manifest shows which local messages have been consumed, expired or deleted since. The replica deletes those before
 //! the catch-up ends, but only if it needs the space: an operator can still recover them if the other nodes are lost.
-//! `deletions.rs` detects a restore that undoes those removals.
+//! `early_deletions.rs` detects a restore that undoes those removals.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
