@@ -7,7 +7,7 @@
 //!
 //! The caller bounds the wait: see [`crate::Node::await_voters`] and [`crate::Node::waive_absent_voters`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use raft::eraftpb::{Message, MessageType};
 use raft::{CAMPAIGN_TRANSFER, StateRole};
@@ -52,6 +52,9 @@ pub(super) struct FirstElection {
     risk: StartRisk,
     /// The latest report of each other voter.
     log_ends: BTreeMap<MemberId, LogEnd>,
+    /// The nodes that have reported since the last tick, and are not voters in this member's configuration. This member is a voter in
+    /// their configuration, so they wait for its report.
+    waiting_non_voters: BTreeSet<MemberId>,
     /// Whether the member has stopped waiting for reports. It still compares those that it has.
     is_wait_over: bool,
     /// A node that it does not know as a voter has campaigned with a newer log, so its own voters may never return.
@@ -65,6 +68,7 @@ impl Group {
         self.first_election = risk.filter(|_| applies).map(|risk| FirstElection {
             risk,
             log_ends: BTreeMap::new(),
+            waiting_non_voters: BTreeSet::new(),
             is_wait_over: false,
             has_unknown_candidate: false,
         });
@@ -115,20 +119,27 @@ impl Group {
         Some(AwaitedVoters { absent, has_majority })
     }
 
-    /// Reports the end of this log to the other voters, in a pre-vote request that starts no campaign.
+    /// Reports the end of this log in a pre-vote request that starts no campaign. The recipients are the other voters, and each node that
+    /// waits for this member. The two sets differ if a member has missed a configuration change.
     pub(super) fn announce_log_end(&mut self, out: &mut Output) {
         if self.is_leader() {
             // It receives no heartbeat that would end the restriction.
             self.first_election = None;
         }
-        if self.first_election.is_none() || self.raft.raft.state != StateRole::Follower || self.leader().is_some() {
+        let Some(first) = &mut self.first_election else { return };
+        let mut recipients = std::mem::take(&mut first.waiting_non_voters);
+        if self.leader().is_some() {
             return;
         }
+        // A candidate reports to the voters in its own requests.
+        if self.raft.raft.state == StateRole::Follower {
+            recipients.extend(self.other_voters());
+        }
         let (log_term, index) = self.log_end();
-        out.messages.extend(self.other_voters().map(|voter| {
+        out.messages.extend(recipients.into_iter().map(|recipient| {
             let mut message = Message::default();
             message.set_msg_type(MessageType::MsgRequestPreVote);
-            (message.from, message.to, message.term) = (self.me.raw(), voter.raw(), self.term() + 1);
+            (message.from, message.to, message.term) = (self.me.raw(), recipient.raw(), self.term() + 1);
             (message.log_term, message.index) = (log_term, index);
             message
         }));
@@ -153,6 +164,7 @@ impl Group {
                 let is_unknown_candidate = voter.is_none() && message.commit > 0 && end > self.log_end();
                 if let Some(first) = &mut self.first_election {
                     first.log_ends.extend(voter.map(|voter| (voter, end)));
+                    first.waiting_non_voters.extend(MemberId::from_raw(message.from).filter(|_| voter.is_none()));
                     first.has_unknown_candidate |= is_unknown_candidate;
                 }
                 self.may_support(end)

@@ -22,6 +22,8 @@ pub(super) struct Cluster {
     pub(super) now: Duration,
     /// No node can store a snapshot.
     is_disk_full: bool,
+    /// This node neither runs nor receives messages.
+    stopped: Option<MemberId>,
 }
 
 impl Cluster {
@@ -46,7 +48,7 @@ impl Cluster {
             (node, (writer, reports))
         };
         let (nodes, disks) = (0..count).map(open).unzip();
-        Self { nodes, disks, now: Duration::ZERO, is_disk_full: false }
+        Self { nodes, disks, now: Duration::ZERO, is_disk_full: false, stopped: None }
     }
 
     fn sync(&mut self, host: usize) {
@@ -58,6 +60,9 @@ impl Cluster {
     }
 
     fn step(&mut self, host: usize) {
+        if self.stopped == Some(member(host)) {
+            return;
+        }
         self.sync(host);
         let (node, now) = (&mut self.nodes[host], self.now);
         node.tick(now);
@@ -80,6 +85,9 @@ impl Cluster {
             }
         }
         for (to, message) in sends {
+            if self.stopped == Some(to) {
+                continue;
+            }
             let receiver = self.nodes.iter_mut().find(|node| node.me == to).unwrap();
             receiver.receive(member(host), &message.to_bytes(), now).unwrap();
         }
@@ -187,6 +195,34 @@ fn restarted_members_that_have_missed_a_move_elect_no_leader() {
         }
         (0..3).for_each(|_| cluster.run());
         assert_eq!(cluster.nodes.iter().any(|node| node.view(GROUP).unwrap().leading), is_current, "{assigned:?}");
+    }
+}
+
+#[test]
+fn a_voter_that_has_missed_a_move_does_not_delay_the_first_election() {
+    let mut cluster = Cluster::with_voters(4);
+    cluster.nodes.iter_mut().for_each(|node| node.set_preferred_leader(GROUP, member(0)));
+    cluster.run();
+    cluster.resize(3);
+    // The replica of node 2 moves to node 3 while node 1 is stopped.
+    cluster.stopped = Some(member(1));
+    let voters = [0, 1, 3];
+    cluster.nodes[0].set_members(GROUP, voters.map(member).into(), Vec::new());
+    cluster.run();
+    assert!(cluster.nodes[0].removal_of(GROUP, member(2)).is_some());
+    // A node that has deleted its replica sends no reports.
+    cluster.stopped = Some(member(2));
+    for host in voters {
+        let (node, now) = (&mut cluster.nodes[host], cluster.now);
+        *node = Node::open(member(host), Config::default(), node.log.clone(), &[start(None)], now).unwrap();
+        voters.into_iter().filter(|peer| *peer != host).for_each(|peer| node.link_up(member(peer), now));
+        node.await_voters(Some(StartRisk::Restart));
+    }
+    assert_eq!(cluster.nodes[1].awaited_voters().unwrap().absent, [member(0), member(2)]);
+    (0..3).for_each(|_| cluster.run());
+    for host in voters {
+        assert!(cluster.nodes[host].view(GROUP).unwrap().leader.is_some(), "node {host}");
+        assert_eq!(cluster.nodes[host].awaited_voters(), None, "node {host}");
     }
 }
 
