@@ -39,26 +39,34 @@ struct Participants {
 
 impl Participants {
     /// Prefers this node's replica unless it is about to move away, and then the leader.
-    fn choose(node: &Node) -> Self {
+    ///
+    /// A retry also avoids a leader whose replica is about to move away. The first attempt does not, because a follower can be far behind.
+    fn choose(node: &Node, is_retry: bool) -> Self {
         let (mut participants, connected) = (Self::default(), node.peers().connected());
         let (map, me) = (node.membership().shard_map(), node.peers().me());
+        let frozen = node.peers().frozen_nodes();
+        let is_usable = |member| connected.contains(&member) && !frozen.contains(&member);
         for shard in node.shards().table().shard_ids() {
-            let is_leaving = !node.is_standby() && map.partial_record(shard).is_some_and(|it| !it.target.contains(&me));
-            match node.groups().leader(shard).filter(|leader| connected.contains(leader)) {
+            let (record, leader) = (map.partial_record(shard), node.groups().leader(shard));
+            let is_leaving = !node.is_standby() && record.is_some_and(|it| !it.target.contains(&me));
+            let substitute = record.zip(leader).filter(|_| is_retry).and_then(|(record, leader)| {
+                substitute_for_leader(leader, &record.replicas, &record.target, is_usable)
+            });
+            match substitute.or(leader).filter(|source| connected.contains(source)) {
                 _ if !has_majority(node, shard) => _ = participants.unavailable.insert(shard),
-                Some(leader) if is_leaving => participants.remote.entry(leader).or_default().push(shard),
+                Some(source) if is_leaving => participants.remote.entry(source).or_default().push(shard),
                 _ if node.shards().reads_locally(shard) => participants.local.push(shard),
-                Some(leader) => participants.remote.entry(leader).or_default().push(shard),
+                Some(source) => participants.remote.entry(source).or_default().push(shard),
                 None => _ = participants.unavailable.insert(shard),
             }
         }
         participants
     }
 
-    async fn await_majorities(node: &Node) -> Self {
+    async fn await_majorities(node: &Node, is_retry: bool) -> Self {
         let deadline = Instant::now() + MAJORITY_TIMEOUT;
         loop {
-            let participants = Self::choose(node);
+            let participants = Self::choose(node, is_retry);
             if participants.unavailable.is_empty() || Instant::now() >= deadline {
                 return participants;
             }
@@ -69,6 +77,19 @@ impl Participants {
     fn shard_count(&self) -> usize {
         self.local.len() + self.unavailable.len() + self.remote.values().map(Vec::len).sum::<usize>()
     }
+}
+
+/// A usable node that has a replica and keeps it, if the leader's replica is about to move away.
+fn substitute_for_leader(
+    leader: MemberId,
+    replicas: &[MemberId],
+    target: &[MemberId],
+    is_usable: impl Fn(MemberId) -> bool,
+) -> Option<MemberId> {
+    if target.contains(&leader) {
+        return None;
+    }
+    replicas.iter().copied().find(|member| target.contains(member) && is_usable(*member))
 }
 
 /// The captures of all available shards.
@@ -110,14 +131,15 @@ impl Admin {
         loop {
             // A node without the metadata's majority fails here, instead of reporting every shard as unavailable.
             read_barrier(&self.node, &[]).await?;
-            let participants = Participants::await_majorities(&self.node).await;
+            let participants = Participants::await_majorities(&self.node, attempts > 0).await;
             attempts += 1;
             match self.capture(&participants).await {
-                Err(_) if attempts < MAX_ATTEMPTS && Participants::choose(&self.node) != participants => {}
+                Err(_) if attempts < MAX_ATTEMPTS && Participants::choose(&self.node, true) != participants => {}
                 // The capture waits for the end of a network partition of this node, during which all shards seem unavailable.
                 Ok(_)
                     if attempts < MAX_ATTEMPTS
-                        && !participants.unavailable.is_subset(&Participants::choose(&self.node).unavailable) => {}
+                        && !participants.unavailable.is_subset(&Participants::choose(&self.node, true).unavailable) => {
+                }
                 result => return result.map(|captures| (captures, participants.unavailable)),
             }
         }
@@ -180,4 +202,19 @@ pub(super) fn describe(contents: QueueEntry, vhost: &str, record: &QueueRecord) 
     };
     let dead_letters = record.last_dead_letter_route().is_some();
     QueueEntry { id: record.id.0, vhost: vhost.into(), name: (*record.name).into(), kind, dead_letters, ..contents }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replica_that_stays_substitutes_for_a_leader_that_moves_away() {
+        let [leaving, first, second, receiver] = [1, 2, 3, 4].map(|raw| MemberId::from_raw(raw).unwrap());
+        let (replicas, target) = ([leaving, first, second], [receiver, first, second]);
+        assert_eq!(substitute_for_leader(leaving, &replicas, &target, |_| true), Some(first));
+        assert_eq!(substitute_for_leader(leaving, &replicas, &target, |it| it != first), Some(second));
+        assert_eq!(substitute_for_leader(leaving, &replicas, &target, |it| it == receiver), None);
+        assert_eq!(substitute_for_leader(second, &replicas, &target, |_| true), None);
+    }
 }
