@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use cluster::MemberId;
-use cluster::placement::ROOM_PER_BYTE;
+use cluster::placement::{MIN_VOTERS, ROOM_PER_BYTE};
+use cluster::{MAX_MEMBERS, MemberId};
 use durable::shard_group;
 use metadata::{AdminOp, Change};
-use node::placement::{NodeFlag, StoredPlacement};
+use node::placement::{NodeFlag, PublishedSettings, StoredPlacement};
 use replication::{ClusterNode, FeatureLevel};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
@@ -192,6 +192,15 @@ impl Admin {
         let (mut nodes, shrunk) = (self.node.membership().nodes(), StoredPlacement::read(self.node.directory()).shrunk);
         nodes.retain(|it| it.member != member && !it.is_standby && !it.wants_standby && !shrunk.contains(&it.member));
         if nodes.len() < factor {
+            if factor == MAX_MEMBERS && !self.has_configured_factor(factor) {
+                let add_nodes = if nodes.len() < MIN_VOTERS { "Add nodes first. " } else { "" };
+                return Err(format!(
+                    "{} nodes would remain, and every node stores every shard because cluster.replication_factor is not set on all \
+                     nodes. {add_nodes}Set it on every node to at least {MIN_VOTERS} and at most the number of remaining nodes, and \
+                     restart the nodes one at a time. Alternatively, remove this node with reset or forget_cluster_node",
+                    nodes.len()
+                ));
+            }
             return Err(format!(
                 "{} nodes would remain, which is fewer than cluster.replication_factor ({factor}; the largest value on any node \
                  applies). Add a node first, or remove this one with reset or forget_cluster_node",
@@ -199,6 +208,12 @@ impl Admin {
             ));
         }
         Ok(nodes)
+    }
+
+    /// Whether the configuration of some node contains this replication factor.
+    fn has_configured_factor(&self, factor: usize) -> bool {
+        let settings = PublishedSettings::read(self.node.directory(), self.node.peers());
+        settings.0.values().any(|it| it.replication_factor == Some(factor))
     }
 
     /// Names the frozen disks without which one of these groups has no majority, as in "the frozen disk of node a".

@@ -937,7 +937,9 @@ fn an_upgraded_cluster_of_seven_nodes_keeps_all_copies_until_the_factor_is_set()
     }
     publish_to_all(cluster.node(0), QUEUES, "second");
     await_placement(cluster.node(0), "abcdefg", 7);
-    assert!(cluster.node(0).ctl_fails(&["shrink", "b"]).1.contains("cluster.replication_factor"));
+    assert!(
+        cluster.node(0).ctl_fails(&["shrink", "b"]).1.contains("cluster.replication_factor is not set on all nodes")
+    );
     cluster.stop(0);
     cluster.configure(0, FACTOR_3);
     cluster.start_one(0);
