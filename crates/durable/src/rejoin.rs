@@ -230,6 +230,14 @@ pub fn quarantines(dir: &Path) -> Vec<(String, u64)> {
     found.iter().map(|name| (name.clone(), directory_bytes(&dir.join(name)))).collect()
 }
 
+/// The quarantined stream segments of a data directory: their relative paths and their sizes.
+#[must_use]
+pub fn quarantined_stream_segments(dir: &Path) -> Vec<(String, u64)> {
+    let files = DiskFs.list(&dir.join("streams")).unwrap_or_default();
+    let quarantined = files.iter().filter(|file| file.name.contains(".damaged"));
+    quarantined.map(|file| (format!("streams/{}", file.name), file.bytes)).collect()
+}
+
 /// The size of a quarantine directory.
 fn directory_bytes(quarantine: &Path) -> u64 {
     let raft_bytes: u64 = RAFT_DIRECTORIES.iter().map(|name| file_bytes(&quarantine.join(name))).sum();

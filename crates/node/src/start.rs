@@ -68,7 +68,7 @@ impl Node {
             Err(error) if settings.cluster.is_some() => return Err(error.of_replica()),
             opened => opened?,
         };
-        store.streams().set_alarm_threshold(settings.disk_free_limit_bytes.bytes());
+        store.streams().set_alarm_threshold(crate::startup_repair::reserved_bytes(&settings));
         let wanted = settings.cluster.clone().unwrap_or_else(|| ClusterSettings::alone(&settings.node_name));
         if let Some(torn) = recovered.torn.filter(|_| wanted.has_links()) {
             store.record_truncation(&torn);

@@ -149,6 +149,15 @@ fn has_room(settings: &Settings, free_bytes: u64, bytes: u64) -> bool {
     free_bytes.saturating_sub(settings.disk_free_limit_bytes.bytes()) >= needed
 }
 
+/// The free disk space that the copy of a stream segment must leave at startup. The original stays in quarantine, so the disk alarm
+/// would persist if the new log or the catch-up needed the space of the copy.
+pub(crate) fn reserved_bytes(settings: &Settings) -> u64 {
+    let dir = &settings.data_dir;
+    let catch_up_bytes = PendingRepair::load(&DiskFs, dir).map_or(0, |pending| pending.quarantined_bytes(dir));
+    let log_bytes = NEW_LOG_FILES * u64::from(settings.log_file_bytes);
+    settings.disk_free_limit_bytes.bytes().saturating_add(log_bytes + catch_up_bytes)
+}
+
 /// Whether the catch-up can fetch all segments and streams again. The messages in the log take the space that its pruning frees.
 /// If the free space is unknown, the answer is the one that deletes no data.
 fn has_room_for_second_copy(settings: &Settings) -> bool {

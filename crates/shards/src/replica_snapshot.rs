@@ -251,7 +251,7 @@ fn restore(
         restored.applied = durable::replay_own(store, shard_id, stored, &mut restored.shard, &mut restored.runs)?;
     }
     restored.staged = restore_streams(store, shard_id, &restored.streams, is_replicated)
-        .map_err(|error| error.downcast().unwrap_or_else(StorageError::io("read", store.dir())))?;
+        .map_err(|error| error.downcast().unwrap_or_else(StorageError::io("read", store.dir().join("streams"))))?;
     if store.accepts_damage() {
         appends::delete_newer_streams(store, shard_id, restored.applied)?;
         restored = skip_corruption(store, shard_id, restored, kept_streams)?;

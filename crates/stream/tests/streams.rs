@@ -796,6 +796,36 @@ fn a_segment_with_an_unreadable_end_is_sealed_until_its_copy_fits() {
 }
 
 #[test]
+fn a_catch_up_reuses_a_segment_with_an_unreadable_end_without_a_copy() {
+    // The last block contains the header of the small chunk, and only the end of the large one.
+    for messages in [10, 1000] {
+        let (fs, source) = (SimFs::new(1), replica(&SimFs::new(2), 1 << 20));
+        let (stream, original) = (replica(&fs, 1 << 20).of(7), source.of(7));
+        append(&stream, messages, 6);
+        append(&original, messages, 6);
+        let (path, State { generation, next_offset, .. }) = (segment_paths(&fs).remove(0), stream.state());
+        fs.add_bad_block(&path, stream.status().bytes - 1);
+        let streams = open(&fs);
+        streams.set_may_discard_bad_blocks(true);
+        streams.set_alarm_threshold(fs.free_bytes(Path::new(DIR)).expect("the disk works"));
+        // A node that rejoins has a checkpoint and no snapshot.
+        let empty = State { generation, ..State::default() };
+        streams.restore_with_staged(7, empty, next_offset).expect("the node starts without a copy");
+        streams.set_may_discard_bad_blocks(false);
+        let stream = streams.of(7);
+        while stream.staged_end() < next_offset {
+            let chunks = original.intact_chunks(stream.staged_end()).expect("the disk works");
+            assert!(stream.stage(&chunks, false, next_offset).expect("the disk works"));
+        }
+        stream.commit_staged(original.state()).expect("the catch-up needs no copy");
+        assert!(fs.open(&path.with_extension("damaged")).is_err(), "nothing is quarantined");
+
+        streams.set_alarm_threshold(0);
+        assert!(read_with_repairs(&streams, &source).into_iter().eq(0..next_offset), "{messages}");
+    }
+}
+
+#[test]
 fn a_lost_header_does_not_prevent_the_repair_of_later_chunks() {
     let disks = [1, 2].map(SimFs::new);
     let [streams, source] = disks.each_ref().map(|fs| replica(fs, 1 << 20));

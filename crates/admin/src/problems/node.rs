@@ -182,16 +182,20 @@ impl Admin {
     }
 }
 
-/// Sentences that name the quarantine directories of a data directory, or an empty string.
+/// Sentences that name the quarantined files of a data directory, or an empty string.
 fn quarantine_advice(dir: &Path) -> String {
-    let quarantines = durable::rejoin::quarantines(dir);
+    let mut quarantines = durable::rejoin::quarantines(dir);
+    let segments = durable::rejoin::quarantined_stream_segments(dir);
+    let scrub =
+        if segments.is_empty() { "" } else { ". Delete a .damaged file only after `rabbitmqctl scrub` has succeeded" };
+    quarantines.extend(segments);
     let listed: Vec<String> = quarantines.iter().map(|(name, bytes)| format!("{name} ({})", size(*bytes))).collect();
     if listed.is_empty() {
         return String::new();
     }
     format!(
         ". The data directory has files from before a repair: {}. Delete them if the other nodes are healthy and were not restored \
-         from older copies. Otherwise move them to another file system",
+         from older copies. Otherwise move them to another file system{scrub}",
         listed.join(", ")
     )
 }
