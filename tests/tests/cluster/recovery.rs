@@ -237,7 +237,7 @@ fn a_restarted_node_that_has_missed_a_join_does_not_make_a_newer_copy_outdated()
     let mut cluster = Cluster::start();
     cluster.is_whole();
     cluster.stop(2);
-    let (founder, fourth) = (cluster.address(0).to_owned(), cluster.start_single("d@localhost"));
+    let (founder, fourth) = (cluster.address(0).to_owned(), cluster.start_one_single("d@localhost", ""));
     for words in [&["stop_app"][..], &["join_cluster", &founder], &["start_app"]] {
         cluster.node(fourth).ctl_ok(words);
     }
