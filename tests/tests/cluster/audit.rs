@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use warrenmq_tests::audit::{AuditTrail, WITH_AUDIT_FILE, summaries};
 use warrenmq_tests::cluster::Cluster;
+use warrenmq_tests::disk_faults::DiskFaults;
 use warrenmq_tests::http::{WITH_API, base64};
 use warrenmq_tests::{Http, eventually};
 
@@ -22,25 +23,25 @@ fn a_forwarded_command_is_logged_once_with_its_origin() {
 
 #[test]
 fn a_request_whose_client_disconnects_has_an_unknown_outcome() {
-    let cluster = Cluster::start_with(WITH_API);
+    let Some(faults) = DiskFaults::new() else { return };
+    let cluster = Cluster::start_as(WITH_API, |_, setup| faults.attach(setup));
+    cluster.is_whole();
     let address = Http::of(cluster.node(0)).address;
     let (login, body) = (base64("guest:guest"), r#"{"password": "secret", "tags": "administrator"}"#);
-    let request = format!(
-        "PUT /api/users/u HTTP/1.1\r\nHost: a\r\nAuthorization: Basic {login}\r\nContent-Length: {}\r\n\r\n{body}",
-        body.len()
-    );
-    // Without a majority, the change stays pending. Each attempt waits longer, until the node submits one before the disconnect.
-    let mut timeout = Duration::from_millis(500);
-    cluster.node(1).freeze_while(|| {
-        cluster.node(2).freeze_while(|| {
-            eventually("the attempt is logged", || {
-                let mut socket = TcpStream::connect(address).expect("the API listens");
-                socket.write_all(request.as_bytes()).expect("the request is sent");
-                socket.set_read_timeout(Some(timeout)).expect("a valid timeout");
-                assert!(socket.read(&mut [0]).is_err(), "the node responded without a majority");
-                timeout += Duration::from_millis(500);
-                cluster.node(0).log().contains(r#"action="user.create" outcome="unknown" user="guest""#)
-            });
-        });
+    // Slow syncs keep a change pending, while the node can still authorize requests.
+    faults.delay_syncs(3000);
+    let mut attempt = 0;
+    eventually("an attempt is logged", || {
+        attempt += 1;
+        let request = format!(
+            "PUT /api/users/u{attempt} HTTP/1.1\r\nHost: a\r\nAuthorization: Basic {login}\r\nContent-Length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        let mut socket = TcpStream::connect(address).expect("the API listens");
+        socket.write_all(request.as_bytes()).expect("the request is sent");
+        socket.set_read_timeout(Some(Duration::from_millis(1500))).expect("a valid timeout");
+        _ = socket.read(&mut [0]);
+        cluster.node(0).log().contains(r#"action="user.create" outcome="unknown" user="guest""#)
     });
+    faults.delay_syncs(0);
 }
