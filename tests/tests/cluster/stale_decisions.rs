@@ -14,7 +14,7 @@ use warrenmq_tests::methods::{publish, queue_bind, queue_declare, queue_delete, 
 use warrenmq_tests::mqtt::{self, Connect};
 use warrenmq_tests::network::Network;
 use warrenmq_tests::stream::{StreamClient, WITH_STREAMS};
-use warrenmq_tests::{Http, Node, PATIENCE, Setup, Wire, With, eventually};
+use warrenmq_tests::{Http, Node, Setup, Wire, With, eventually};
 
 /// How long a reply must not arrive. Shorter than the election timeout.
 const SILENCE: Duration = Duration::from_millis(300);
@@ -247,10 +247,11 @@ fn the_api_of_a_node_with_outdated_metadata_authorizes_no_change() {
 
 #[test]
 fn a_request_body_that_arrives_after_the_deletion_of_its_user_is_refused() {
+    const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
     let node = Node::start_as(Setup::config(WITH_API));
     let body = r#"{"password":"p","tags":"administrator"}"#;
     let mut socket = TcpStream::connect(Http::of(&node).address).expect("the API listens");
-    socket.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    socket.set_read_timeout(Some(RESPONSE_TIMEOUT)).expect("a timeout");
     let head = format!(
         "PUT /api/users/intruder HTTP/1.1\r\nhost: x\r\nconnection: close\r\nauthorization: Basic {}\r\n\
          content-type: application/json\r\nexpect: 100-continue\r\ncontent-length: {}\r\n\r\n",
