@@ -10,13 +10,7 @@ use crate::stream::{Settings, Stream};
 impl Stream {
     /// Deletes the segments that exceed the limits, and returns their number. Reads the disk and removes files.
     ///
-    /// # Errors
-    /// The disk cannot be read.
-    pub fn retain(&self, now_ms: u64) -> io::Result<usize> {
-        self.retain_as_of(now_ms, u64::MAX)
-    }
-
-    /// Applies the limits as of an earlier time, at which the stream ended at `end_offset`. A segment that has grown since then does not
+    /// The limits apply as of `time_ms`, when the stream ended at `end_offset`. A segment that has grown since then does not
     /// count towards the size limit.
     ///
     /// # Errors

@@ -154,10 +154,10 @@ fn the_oldest_segments_go_when_there_is_too_much_or_they_are_too_old() {
     (0..40).for_each(|chunk| append(&stream, 3, 1000 + chunk));
     let mut slow = stream.reader(OffsetSpec::First, None).expect("it can be read");
     assert!(slow.next_chunk().expect("it can be read").is_some());
-    assert_eq!(stream.retain(1_000_000).expect("nothing is wrong"), 0, "nothing says so");
+    assert_eq!(stream.retain_as_of(1_000_000, u64::MAX).expect("nothing is wrong"), 0, "nothing says so");
     let before = stream.status();
     stream.configure(Settings { max_bytes: Some(1500), ..small_segments() });
-    assert!(stream.retain(0).expect("nothing is wrong") > 0);
+    assert!(stream.retain_as_of(0, u64::MAX).expect("nothing is wrong") > 0);
     let after = stream.status();
     assert!(after.bytes <= 1500 && after.bytes > 1000, "{after:?}");
     assert_eq!((after.next_offset, after.messages), (120, 120 - after.first_offset));
@@ -175,8 +175,8 @@ fn the_oldest_segments_go_when_there_is_too_much_or_they_are_too_old() {
     streams.restore(7, state).expect("it can be read");
     let stream = streams.of(7);
     stream.configure(Settings { max_age_ms: Some(100), ..small_segments() });
-    assert_eq!(stream.retain(1039).expect("nothing is wrong"), 0);
-    assert!(stream.retain(5000).expect("nothing is wrong") > 0);
+    assert_eq!(stream.retain_as_of(1039, u64::MAX).expect("nothing is wrong"), 0);
+    assert!(stream.retain_as_of(5000, u64::MAX).expect("nothing is wrong") > 0);
     assert_eq!(stream.status().segments, 1, "the last one stays");
 }
 
@@ -363,7 +363,7 @@ fn a_copy_on_another_node_has_all_and_readers_there_go_on() {
 
     let copy = here.of(7).copy();
     here.of(7).configure(Settings { max_bytes: Some(1), ..small_segments() });
-    assert_eq!(here.of(7).retain(0).expect("nothing is wrong"), 0, "it stays while it is copied");
+    assert_eq!(here.of(7).retain_as_of(0, u64::MAX).expect("nothing is wrong"), 0, "it stays while it is copied");
     let mut arrived = Vec::new();
     for (number, (first_offset, bytes)) in copy.segments().enumerate() {
         let mut segment = there.receive(7, 99, first_offset).expect("there is space");
@@ -378,7 +378,7 @@ fn a_copy_on_another_node_has_all_and_readers_there_go_on() {
     append(&there.of(7), 1, 7);
     assert_eq!(from(&there.of(7), OffsetSpec::First), (0..111).collect::<Vec<_>>());
     drop(copy);
-    assert!(here.of(7).retain(0).expect("nothing is wrong") > 0);
+    assert!(here.of(7).retain_as_of(0, u64::MAX).expect("nothing is wrong") > 0);
 }
 
 fn segment_paths(fs: &SimFs) -> Vec<PathBuf> {
@@ -543,7 +543,7 @@ fn a_replay_without_settings_produces_the_segments_of_the_previous_run() {
     let fs = SimFs::new(1);
     let streams = replica(&fs, settings.segment_bytes);
     streams.of(7).configure(settings);
-    streams.of(7).retain(0).expect("the disk works");
+    streams.of(7).retain_as_of(0, u64::MAX).expect("the disk works");
     let before = streams.of(7).status();
     assert!(before.first_offset > 0);
     fs.kill_process();
@@ -552,7 +552,7 @@ fn a_replay_without_settings_produces_the_segments_of_the_previous_run() {
     streams.forget_others();
     (0..60).for_each(|_| append(&streams.of(7), 10, 5));
     streams.of(7).configure(settings);
-    streams.of(7).retain(0).expect("the disk works");
+    streams.of(7).retain_as_of(0, u64::MAX).expect("the disk works");
     assert_eq!(streams.of(7).status(), before);
 }
 
@@ -562,7 +562,7 @@ fn a_segment_that_was_written_without_settings_stays_until_later_ones_fill_the_l
     stream.configure(Settings { segment_bytes: 700, max_bytes: Some(5000), ..Settings::default() });
     for _ in 0..40 {
         append(&stream, 10, 5);
-        stream.retain(0).expect("the disk works");
+        stream.retain_as_of(0, u64::MAX).expect("the disk works");
         assert!(stream.status().bytes > 4000, "{:?}", stream.status());
     }
     assert!(stream.status().bytes <= 5000);
@@ -686,7 +686,7 @@ fn staging_skips_what_retention_has_deleted_and_what_no_replica_can_supply() {
     let (source_fs, target_fs) = (SimFs::new(1), SimFs::new(2));
     let (source, target) = (filled(&open(&source_fs), 30), filled(&open(&target_fs), 2));
     source.configure(Settings { max_bytes: Some(1500), ..small_segments() });
-    source.retain(0).expect("the disk works");
+    source.retain_as_of(0, u64::MAX).expect("the disk works");
     let first = source.status().first_offset;
     assert!(first > 6 && source_fs.damage(&source.path_of(first).expect("it is retained"), 70, 1));
     stage_all(&source, &target);
@@ -899,7 +899,7 @@ fn only_retention_is_reported_as_retention_to_other_replicas() {
     let streams = restart(&fs, &replica(&fs, 2000));
     let (stream, state) = (streams.of(7), streams.of(7).state());
     stream.configure(Settings { segment_bytes: 2000, max_bytes: Some(8000), ..Settings::default() });
-    assert!(stream.retain(0).expect("the disk works") > 0);
+    assert!(stream.retain_as_of(0, u64::MAX).expect("the disk works") > 0);
     let (first, oldest) = (stream.status().first_offset, segment_paths(&fs).remove(0));
     fs.kill_process();
     [oldest.with_extension("index"), oldest].iter().for_each(|path| fs.remove(path).expect("it exists"));
