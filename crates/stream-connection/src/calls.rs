@@ -166,7 +166,7 @@ impl Connection {
                         Some(offset) => Ok(Some(offset)),
                         None => self.ask_leader(&stream, StreamLookup::StoredOffset(reference.into())).await,
                     };
-                    // An older offset only repeats messages.
+                    // An outdated offset skips only messages that the consumer has processed before.
                     let local = || {
                         let has_replica = !self.node.shards().is_remote_stream(&stream);
                         has_replica.then(|| self.node.shards().stream(&stream).stored_offset(reference))?
@@ -179,8 +179,8 @@ impl Connection {
                 }
                 Ok(stream) => {
                     let on_its_way = self.client.offset_on_its_way(&stream, reference);
-                    // An older offset only repeats messages. A missing one would make the consumer skip them.
-                    let is_current = on_its_way.is_some() || self.catch_up(&stream).await;
+                    // An outdated offset skips only messages that the consumer has processed before. A missing one can skip others.
+                    let is_current = on_its_way.is_some() || self.catch_up(&stream, reference).await;
                     match on_its_way.or_else(|| self.node.shards().stream(&stream).stored_offset(reference)) {
                         Some(offset) => number(Code::Ok, offset),
                         None if is_current => number(Code::NoOffset, 0),
@@ -220,10 +220,14 @@ impl Connection {
         if has_closed { Err(Code::StreamNotAvailable) } else { Ok(id) }
     }
 
-    /// Waits until the local replica has the offsets that clients have stored through any node. During a disk alarm it writes no barrier,
-    /// so the replica can be outdated.
-    async fn catch_up(&mut self, stream: &QueueRecord) -> bool {
-        let has_passed = self.node.alarms().is_disk_short() || self.client.catch_up(stream).await;
+    /// Waits until the local replica has the offsets that clients have stored through any node. During a disk alarm it writes a barrier
+    /// only if the replica has no offset for `reference` and can be outdated.
+    async fn catch_up(&mut self, stream: &QueueRecord, reference: &str) -> bool {
+        let shards = self.node.shards();
+        let skips_barrier = self.node.alarms().is_disk_short()
+            && (!shards.needs_stream_barrier(stream, offset_spec(OffsetSpec::Next))
+                || shards.stream(stream).stored_offset(reference).is_some());
+        let has_passed = skips_barrier || self.client.catch_up(stream).await;
         // A replica that has closed meanwhile has no data.
         has_passed && !self.node.shards().is_remote_stream(stream)
     }
