@@ -97,6 +97,11 @@ impl Group {
         self.raft.raft.raft_log.match_term(self.last(), term)
     }
 
+    /// Whether the log is known to be a prefix of the current leader's. A diverged member follows a leader until it finds the conflict.
+    pub(crate) fn matches_leader(&self) -> bool {
+        !self.failed && self.ends_in_term(self.term())
+    }
+
     /// The highest index that the response to `message` may acknowledge, if Raft could exceed it.
     ///
     /// Raft answers an append below the commit index with the commit index, although the leader can have other entries up to there.

@@ -125,6 +125,22 @@ fn stale_appends_and_a_lower_commit_index_do_not_stop_a_healthy_follower() {
 }
 
 #[test]
+fn a_follower_matches_its_leader_only_with_an_entry_of_that_term() {
+    for (index, is_healthy) in [(40, true), (10, false)] {
+        let mut follower = Member::open(FOLLOWER, 40, false);
+        follower.receive([message(MessageType::MsgHeartbeat, LEADER, FOLLOWER)]);
+        assert!(!follower.group.matches_leader());
+        follower.receive([append(index, &[TERM])]);
+        assert_eq!(follower.group.matches_leader(), is_healthy);
+    }
+    // The conflict stops this follower before it adopts the leader's term.
+    let mut follower = Member::open(FOLLOWER, 40, false);
+    follower.group.raft.raft.become_follower(1, id(LEADER).raw());
+    follower.receive([append(10, &[TERM])]);
+    assert!(follower.has_diverged() && !follower.group.matches_leader());
+}
+
+#[test]
 fn a_snapshot_below_the_commit_index_does_not_acknowledge_the_commit_index() {
     let mut follower = Member::open(FOLLOWER, 40, false);
     follower.receive([message(MessageType::MsgHeartbeat, LEADER, FOLLOWER)]);

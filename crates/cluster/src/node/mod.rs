@@ -312,6 +312,11 @@ impl Node {
         self.groups.get(&group).map_or(Duration::ZERO, |group| group.lock().lease_until())
     }
 
+    /// Whether this node's log of a group is known to be a prefix of the current leader's.
+    pub fn matches_leader(&self, group: GroupId) -> bool {
+        self.groups.get(&group).is_some_and(|group| group.lock().matches_leader())
+    }
+
     /// These peers run on restored disks. From now on, their groups stop rather than give up entries that an earlier run of this node wrote.
     pub fn distrust_leaders(&mut self, restored: &[MemberId]) {
         self.each_group(|group, _| group.distrust_leaders(restored));

@@ -138,8 +138,16 @@ impl Lease {
     }
 
     /// Activates the granted lease if its index is applied. Returns its expiry time.
-    pub(super) fn activate(&mut self, applied: Index, lease: Duration) -> Option<Duration> {
-        let (requested_at, _) = self.granted.take_if(|(_, index)| *index <= applied)?;
+    ///
+    /// The index of a diverged log proves nothing, so the log must also match the leader's. That does not delay a healthy follower, because
+    /// the granted index includes an entry of the leader's term.
+    pub(super) fn activate(
+        &mut self,
+        applied: Index,
+        lease: Duration,
+        matches_leader: impl FnOnce() -> bool,
+    ) -> Option<Duration> {
+        let (requested_at, _) = self.granted.take_if(|(_, index)| *index <= applied && matches_leader())?;
         self.until = requested_at + lease * (100 - CLOCK_DRIFT_PERCENT) / 100;
         Some(self.until)
     }
@@ -227,13 +235,21 @@ mod tests {
         assert!(lease.should_request(ms(10), LEASE, || false));
         assert!(!lease.should_request(ms(20), LEASE, || false), "a request is in flight");
         lease.record_grant(ms(10), Index(7));
-        assert_eq!(lease.activate(Index(6), LEASE), None);
+        assert_eq!(lease.activate(Index(6), LEASE, || true), None);
         assert!(!lease.should_request(ms(300), LEASE, || true), "the node must catch up first");
-        assert_eq!(lease.activate(Index(7), LEASE), Some(ms(370)));
+        assert_eq!(lease.activate(Index(7), LEASE, || true), Some(ms(370)));
         assert_eq!(lease.take_ready(ms(370)).len(), 1);
         assert!(!lease.should_request(ms(320), LEASE, || false), "the lease is unused");
         assert!(!lease.should_request(ms(350), LEASE, || true), "the next check is not due");
         assert_eq!(lease.deadline(ms(380), LEASE), None, "the lease may expire");
+    }
+
+    #[test]
+    fn a_lease_does_not_begin_while_the_log_can_have_diverged() {
+        let mut lease = Lease::default();
+        lease.record_grant(ms(10), Index(7));
+        assert_eq!(lease.activate(Index(40), LEASE, || false), None);
+        assert_eq!(lease.activate(Index(41), LEASE, || true), Some(ms(370)));
     }
 
     #[test]
@@ -243,7 +259,7 @@ mod tests {
         assert!(lease.should_request(ms(10), LEASE, || false));
         lease.wait(ms(900), reply_to());
         lease.record_grant(ms(10), Index(0));
-        let until = lease.activate(Index(0), LEASE).expect("the index is applied");
+        let until = lease.activate(Index(0), LEASE, || true).expect("the index is applied");
         assert_eq!(lease.take_ready(until).len(), 1);
         assert!(lease.should_request(ms(901), LEASE, || false));
     }

@@ -97,7 +97,7 @@ impl ReplicatedMetadata {
             self.answers.give(known);
             return;
         }
-        if let Some(until) = self.lease.activate(applied, lease) {
+        if let Some(until) = self.lease.activate(applied, lease, || self.group.matches_leader()) {
             self.shards.metadata().set_up_to_date_until(until);
             self.serve(until);
         }

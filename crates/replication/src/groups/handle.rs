@@ -30,6 +30,11 @@ impl GroupHandle {
         self.groups.view(self.id)
     }
 
+    /// See [`Node::matches_leader`].
+    pub fn matches_leader(&self) -> bool {
+        self.groups.inspect(|node| node.matches_leader(self.id)) == Some(true)
+    }
+
     /// See [`Groups::has_lease`].
     pub fn has_lease(&self) -> bool {
         self.groups.has_lease(self.id)
