@@ -32,6 +32,8 @@ struct Shared {
     sockets: Mutex<Vec<(Direction, Weak<TcpStream>)>>,
     /// The bandwidth of each direction, if it is limited.
     bytes_per_second: OnceLock<u32>,
+    /// The direction whose bytes are delayed, and the minimum delay.
+    delay: OnceLock<(Direction, Duration)>,
     stopped: OnceLock<()>,
 }
 
@@ -87,6 +89,11 @@ impl Proxies {
     /// Limits the bandwidth of each direction from now on.
     pub fn limit_bandwidth(&self, bytes_per_second: u32) {
         self.shared.bytes_per_second.set(bytes_per_second).expect("the bandwidth is limited once");
+    }
+
+    /// Delays the bytes of one direction from now on, by `delay` at least. Bytes that arrive during a delay wait up to twice as long.
+    pub fn delay(&self, direction: Direction, delay: Duration) {
+        self.shared.delay.set((direction, delay)).expect("one direction is delayed");
     }
 
     /// Closes the connection between two nodes at both ends, and blocks both directions.
@@ -168,6 +175,9 @@ impl Shared {
         let mut buffer = vec![0; READ_BYTES];
         loop {
             let read = source.read(&mut buffer).unwrap_or(0);
+            if let Some(&(_, delay)) = self.delay.get().filter(|(delayed, _)| *delayed == direction) {
+                thread::sleep(delay);
+            }
             self.await_open(direction);
             if read == 0 || destination.write_all(&buffer[..read]).is_err() {
                 let _ = destination.shutdown(Shutdown::Both);

@@ -193,6 +193,22 @@ fn a_length_limit_that_was_raised_drops_nothing_from_a_transient_queue_whose_nod
 }
 
 #[test]
+fn a_queue_with_a_ttl_confirms_and_delivers_although_all_leases_of_its_leader_arrive_expired() {
+    /// A third of the election timeout. The holder of a lease uses only 90% of it.
+    const LEASE: Duration = Duration::from_millis(334);
+    let (cluster, links) = Cluster::start_with_proxies("cluster.election_timeout = 1000\n", |_| {});
+    let Roles { owner, far, near } = Roles::of(&cluster);
+    set_policy(cluster.node(near), r#"{"message-ttl":3600000}"#);
+    declare_on(cluster.node(owner), "orders");
+    let mut c = confirming(cluster.node(near));
+    links.delay((far, owner), LEASE);
+    // This change completes when it has reached the owner or the owner's lease has expired. No earlier lease is valid after that.
+    c.call(queue_declare("later"));
+    fill(&mut c, "orders", 10);
+    assert_eq!(c.take_text("orders").as_deref(), Some("order"));
+}
+
+#[test]
 fn a_connection_is_closed_when_a_pause_has_cost_it_its_exclusive_queue() {
     let cluster = Cluster::start();
     let mut owner = Wire::open(cluster.node(1));
