@@ -31,8 +31,8 @@ impl Admin {
     }
 
     pub(crate) fn local_stream_offsets(&self, record: &QueueRecord) -> (u64, u64) {
-        let status = self.node.shards().stream(record).status();
-        (status.first_offset, status.next_offset)
+        let stream = self.node.shards().stream(record);
+        (stream.status().first_offset, stream.logged_end())
     }
 
     /// A page of a stream's messages: sequences are offsets. One that may only be so old begins where that is, without a look at what is before.
@@ -68,16 +68,19 @@ impl Walk<'_> {
     fn through(stream: &Arc<Stream>, name: &str, browse: &Browse) -> Result<Page, ReadError> {
         let deadline = Instant::now() + PAGE_PATIENCE;
         // What comes from now on is on the next page: so that this one has an end.
-        let end = stream.status().next_offset;
+        let end = stream.logged_end();
         let since = browse.filter.after_ms().map(|ms| OffsetSpec::Timestamp(i64::try_from(ms).unwrap_or(i64::MAX)));
-        let since = since.map_or(Ok(0), |since| stream.resolve(since))?;
-        let mut reader = stream.reader(OffsetSpec::Offset(browse.from.max(since)), None)?;
-        let first = reader.next_offset();
+        let since = since.map_or(Ok(0), |since| stream.resolve_logged(since))?;
+        let first = stream.resolve_logged(OffsetSpec::Offset(browse.from.max(since)))?;
+        let readable_end = stream.readable_end(first..end)?;
+        let mut reader = stream.reader(OffsetSpec::Offset(first), None)?;
         let mut walk = Walk { name, browse, first, page: Page { next: Some(first), end, ..Page::default() }, bytes: 0 };
-        while reader.next_offset() < end {
+        while reader.next_offset().max(first) < readable_end {
             let before = reader.next_offset();
             match reader.next_chunk()? {
-                Some(chunk) if browse.filter.before_ms().is_some_and(|before| time_of(&chunk) >= before) => break,
+                Some(chunk) if browse.filter.before_ms().is_some_and(|before| time_of(&chunk) >= before) => {
+                    return Ok(Page { next: None, ..walk.page });
+                }
                 Some(chunk) if !walk.take(&chunk)? => return Ok(walk.page),
                 // It cannot be had yet: the next page begins there.
                 None if reader.next_offset() == before => return Ok(walk.page),
@@ -89,7 +92,8 @@ impl Walk<'_> {
                 return Ok(walk.page);
             }
         }
-        walk.page.next = None;
+        // Another replica may have written the rest.
+        walk.page.next = (readable_end < end).then_some(readable_end);
         Ok(walk.page)
     }
 

@@ -1,6 +1,7 @@
 //! Administrative reads of a stream. A result reflects everything that was confirmed before the request.
 //!
 //! A node that does not lead the stream's shard sends the read to the leader, and then to the other replicas. Its own replica comes last.
+//! The leader reads its own replica first, and asks the others if that read fails, for example because its disk is full.
 //! Every replica passes a read barrier before it reads. A leader with a lease usually needs no log entry for that.
 
 use std::sync::Arc;
@@ -27,7 +28,7 @@ const REMOTE_BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 const LOCAL_BARRIER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A read of a stream. The response is `null` if the node has no current replica, or cannot read it.
-#[derive(Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum StreamQuery {
     Browse { from: u64, count: usize, payload_bytes: usize, filter: Value },
@@ -64,8 +65,9 @@ impl Admin {
     ) -> Result<T, AdminError> {
         let has_replica = || !self.node.shards().is_remote_stream(record);
         let leader = record.location.shard().and_then(|shard| self.node.groups().leader(shard));
-        if leader != Some(self.node.peers().me()) {
-            let response = self.ask_replica(record, query, decode).await;
+        let is_leader = leader == Some(self.node.peers().me());
+        if !is_leader {
+            let response = self.ask_replica(record, query.clone(), &decode).await;
             if response.is_ok() || !has_replica() {
                 return response;
             }
@@ -73,7 +75,10 @@ impl Admin {
         if !self.pass_read_barrier(record, LOCAL_BARRIER_TIMEOUT).await {
             return Err(outdated_replica(record));
         }
-        let result = local_read.await?;
+        let result = match local_read.await {
+            Err(error) if is_leader => return self.ask_replica(record, query, decode).await.map_err(|_| error),
+            result => result?,
+        };
         // A replica that has closed meanwhile has no data.
         has_replica().then_some(result).ok_or_else(|| no_replica(record))
     }

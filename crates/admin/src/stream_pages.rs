@@ -69,6 +69,8 @@ pub struct Stretch {
 pub struct StreamPage {
     /// In the order of their offsets.
     pub messages: Vec<Row>,
+    /// The offset at which the requested range starts. It is `None` if a node of an earlier release has read the page.
+    pub first: Option<u64>,
     /// The offset with which the next page begins, if there is one.
     pub next: Option<u64>,
     /// The offset of the last message that is wanted, however many there are; `None`: nothing is.
@@ -126,8 +128,10 @@ impl Admin {
                 break;
             }
         }
-        let Writer { messages, next, end, .. } = page.writer;
-        Ok(StreamPage { messages, next, last: end.checked_sub(1) })
+        let Writer { messages, next, first, end, left, .. } = page.writer;
+        // The next page starts at the unwritten chunks. It comes from a replica that has written them, or fails.
+        let next = next.or((end < page.range_end && left > 0).then_some(end));
+        Ok(StreamPage { messages, first: Some(first), next, last: page.range_end.checked_sub(1) })
     }
 }
 
@@ -147,30 +151,33 @@ async fn read_in_background(
 struct PageReader {
     reader: Reader,
     writer: Writer,
+    /// The end of the requested range, including chunks that this replica has not written yet.
+    range_end: u64,
     /// The page is incomplete, because the next chunk is being repaired.
     awaits_repair: bool,
 }
 
 impl PageReader {
     fn open(stream: &Arc<Stream>, name: Arc<str>, stretch: Stretch) -> Result<Self, ReadError> {
-        let end = stream.status().next_offset;
-        let end = match stretch.to {
+        let end = stream.logged_end();
+        let range_end = match stretch.to {
             None => end,
             Some(StretchEnd::Offset(offset)) => end.min(offset.saturating_add(1)),
-            Some(StretchEnd::Time(ms)) => end.min(stream.resolve(OffsetSpec::Timestamp(ms.saturating_add(1)))?),
+            Some(StretchEnd::Time(ms)) => end.min(stream.resolve_logged(OffsetSpec::Timestamp(ms.saturating_add(1)))?),
         };
-        let reader = stream.reader(stretch.from, None)?;
+        let first = stream.resolve_logged(stretch.from)?;
+        let reader = stream.reader(OffsetSpec::Offset(first), None)?;
         let writer = Writer {
             name,
             // The chunk of an offset begins before it.
-            first: reader.next_offset(),
-            end,
+            first,
+            end: stream.readable_end(first..range_end)?,
             left: stretch.count.unwrap_or(u64::MAX),
             room: MAX_PAGE_BYTES,
             messages: Vec::new(),
             next: None,
         };
-        Ok(Self { reader, writer, awaits_repair: false })
+        Ok(Self { reader, writer, range_end, awaits_repair: false })
     }
 
     /// Reads until the page is complete or a chunk must be repaired. Blocks.

@@ -124,9 +124,6 @@ impl Stream {
     pub fn logged_end(&self) -> u64 {
         let writer = self.writer.lock();
         let written = self.view.lock().next_offset;
-        writer.unwritten.iter().fold(written, |end, unwritten| match &unwritten.chunk.restored {
-            Some(restored) => restored.0.next_offset(),
-            None => end + u64::from(unwritten.chunk.records()),
-        })
+        writer.unwritten.iter().fold(written, |end, unwritten| unwritten.offsets(end).end)
     }
 }

@@ -4,11 +4,13 @@
 //! get them when they are written.
 
 use std::io;
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 
 use rustix::io::Errno;
 
 use crate::chunk::ChunkBuilder;
+use crate::reader::OffsetSpec;
 use crate::stream::{Settings, Stream, Writer};
 
 /// Most bytes that wait, of all streams. What publishers have on its way, or a start reads again from the log, is less; beyond it the shortage is an error.
@@ -19,6 +21,16 @@ pub(crate) struct Unwritten {
     pub(crate) chunk: ChunkBuilder,
     pub(crate) timestamp_ms: i64,
     pub(crate) settings: Settings,
+}
+
+impl Unwritten {
+    /// The chunk's offsets if the previous chunk ends at `previous_end`.
+    pub(crate) fn offsets(&self, previous_end: u64) -> Range<u64> {
+        match &self.chunk.restored {
+            Some(restored) => restored.0.first_offset..restored.0.next_offset(),
+            None => previous_end..previous_end + u64::from(self.chunk.records()),
+        }
+    }
 }
 
 /// Whether an error passes, and says nothing of what the disk has.
@@ -63,6 +75,47 @@ impl Stream {
     #[must_use]
     pub fn has_unwritten(&self) -> bool {
         !self.writer.lock().unwritten.is_empty()
+    }
+
+    /// As [`Self::resolve`], but includes the unwritten chunks. The result is the same as on a replica that has written them.
+    ///
+    /// # Errors
+    /// The disk cannot be read.
+    pub fn resolve_logged(&self, spec: OffsetSpec) -> io::Result<u64> {
+        let writer = self.writer.lock();
+        let written_end = self.view.lock().next_offset;
+        let (mut starts, mut end) = (Vec::new(), written_end);
+        for unwritten in &writer.unwritten {
+            let offsets = unwritten.offsets(end);
+            starts.push((offsets.start, unwritten.timestamp_ms));
+            end = offsets.end;
+        }
+        drop(writer);
+        let resolved = self.resolve(spec)?;
+        let Some(&(last_chunk, _)) = starts.last() else { return Ok(resolved) };
+        Ok(match spec {
+            OffsetSpec::Last => last_chunk,
+            OffsetSpec::Next => end,
+            OffsetSpec::Offset(offset) => resolved.max(offset.min(end)),
+            OffsetSpec::Timestamp(ms) if resolved >= written_end => {
+                starts.iter().find(|(_, timestamp_ms)| *timestamp_ms >= ms).map_or(end, |(offset, _)| *offset)
+            }
+            OffsetSpec::First | OffsetSpec::Timestamp(_) => resolved,
+        })
+    }
+
+    /// The end of the written part of a range. The range must not extend beyond [`Self::logged_end`].
+    ///
+    /// # Errors
+    /// The range starts in an unwritten chunk.
+    pub fn readable_end(&self, offsets: Range<u64>) -> io::Result<u64> {
+        let written_end = self.view.lock().next_offset;
+        if offsets.is_empty() || offsets.start < written_end {
+            return Ok(offsets.end.min(written_end.max(offsets.start)));
+        }
+        Err(io::Error::other(format!(
+            "the messages from offset {written_end} on are not written yet, because the node lacks disk space or file descriptors"
+        )))
     }
 
     /// Writes what waits, as far as the disk takes it now.

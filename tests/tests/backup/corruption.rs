@@ -89,6 +89,19 @@ fn corrupt_stream_chunks_are_omitted_and_later_offsets_are_kept() {
 }
 
 #[test]
+fn an_export_omits_corrupt_chunks_and_fails() {
+    let node = node_with_a_stream();
+    assert_eq!([0, 4, 9].map(|number| corrupt(&node.data_dir().join("streams"), number)), [1, 1, 1]);
+    let output = node.ctl(&["export_stream", "s"]);
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert_eq!((output.status.code(), String::from_utf8_lossy(&output.stdout).lines().count()), (Some(69), 7));
+    for offset in [0, 4, 9] {
+        assert!(errors.contains(&format!("lacks offsets {offset} to {offset}")), "{errors}");
+    }
+    assert_eq!(node.ctl_ok(&["export_stream", "s", "--from", "1", "--to", "3"]).lines().count(), 3);
+}
+
+#[test]
 fn a_stream_without_an_intact_message_is_restored_without_stored_offsets() {
     let (node, target) = (node_with_a_stream(), Node::start_with(WITH_STREAMS));
     (0..10).for_each(|number| assert_eq!(corrupt(&node.data_dir().join("streams"), number), 1));

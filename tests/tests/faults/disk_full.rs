@@ -528,6 +528,7 @@ fn a_stream_waits_for_a_disk_that_is_full_to_the_last_byte_and_keeps_every_offse
         publisher.stays_blocked();
         assert!(node.log().contains("stream cannot grow"), "{}", node.log());
         read_stream(&node, 10);
+        assert_export_reports_unwritten_messages(&node);
         if is_killed {
             node.kill();
             disk.empty();
@@ -553,6 +554,17 @@ fn a_node_that_starts_without_free_inodes_has_a_control_socket() {
         node.restart();
         node.ctl_ok(&["list_queues"]);
     }
+}
+
+/// An export of the stream `s` has the written messages, and fails unless its range ends before the others.
+fn assert_export_reports_unwritten_messages(node: &Node) {
+    let output = node.ctl(&["export_stream", "s"]);
+    let (written, errors) =
+        (String::from_utf8_lossy(&output.stdout).lines().count(), String::from_utf8_lossy(&output.stderr));
+    assert!(written >= 10 && !output.status.success(), "{written}: {errors}");
+    assert!(errors.contains(&format!("lacks offsets {written} to")) && errors.contains("disk space"), "{errors}");
+    assert_eq!(node.ctl_ok(&["export_stream", "s", "--from", "8", "--to", "9"]).lines().count(), 2);
+    assert_eq!(node.ctl_ok(&["export_stream", "s", "--from", "2100-01-01T00:00:00Z"]), "");
 }
 
 /// Reads so many messages from the beginning of the stream `s`: each is at the offset of its number.

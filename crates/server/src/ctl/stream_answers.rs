@@ -39,7 +39,9 @@ pub(super) async fn answer(admin: &mut Admin, request: &Request) -> Result<Answe
         }
         "export_stream" => {
             let page = admin.stream_page(vhost, request.argument(0)?, stretch(request)?, request.has("local")).await?;
-            return Ok(Answer::Value(json!({"messages": page.messages, "next": page.next, "last": page.last})));
+            return Ok(Answer::Value(
+                json!({"messages": page.messages, "first": page.first, "next": page.next, "last": page.last}),
+            ));
         }
         "stream_status" if request.has("tracking") => {
             return Ok(tracking_status(&admin.stream_tracking(vhost, request.argument(0)?).await?));
