@@ -360,20 +360,21 @@ impl Alarms {
     /// usable that are smaller than the working space.
     #[must_use]
     pub fn room_above_working_space(&self, free_bytes: u64) -> u64 {
-        let (store, file_bytes) = (self.shards.store(), u64::from(self.settings.log_file_bytes));
-        if self.settings.disk_free_limit_bytes.bytes() == 0 || store.message_bytes() < file_bytes / 2 {
-            return u64::MAX;
-        }
-        self.room_for_backlog(free_bytes)
+        self.enforced_working_space().map_or(u64::MAX, |space| space.room(free_bytes))
     }
 
-    /// The result of [`Self::room_above_working_space`] on a node that has a backlog.
-    fn room_for_backlog(&self, free_bytes: u64) -> u64 {
+    /// The working space, unless one of the exemptions of [`Self::room_above_working_space`] applies.
+    fn enforced_working_space(&self) -> Option<WorkingSpace> {
+        let has_backlog = self.shards.store().message_bytes() >= u64::from(self.settings.log_file_bytes) / 2;
+        (self.settings.disk_free_limit_bytes.bytes() > 0 && has_backlog).then(|| self.working_space())
+    }
+
+    fn working_space(&self) -> WorkingSpace {
         let (log, file_bytes) = (self.shards.store().log().usage(), u64::from(self.settings.log_file_bytes));
         // The size of the files in transit is an upper bound. They must neither set nor clear the alarm.
         let transit_bytes = if self.driver.own_alarms() & DISK_SHORT == 0 { log.transit_bytes } else { 0 };
-        let available = free_bytes.saturating_add((log.disk_bytes + transit_bytes).saturating_sub(log.live_bytes));
-        available.saturating_sub(file_bytes * WORKING_SPACE_FILES)
+        let dead_bytes = (log.disk_bytes + transit_bytes).saturating_sub(log.live_bytes);
+        WorkingSpace { required_bytes: file_bytes * WORKING_SPACE_FILES, dead_bytes }
     }
 
     /// The disk space that shard moves may use without setting the alarm. The margins cover what arrives until the planner has the
@@ -381,7 +382,7 @@ impl Alarms {
     fn room_for_moves(&self, free_bytes: u64, limit_bytes: u64) -> u64 {
         let (above_limit, file_bytes) =
             (free_bytes.saturating_sub(limit_bytes), u64::from(self.settings.log_file_bytes));
-        let with_working_space = above_limit.min(self.room_for_backlog(free_bytes)).saturating_sub(file_bytes);
+        let with_working_space = above_limit.min(self.working_space().room(free_bytes)).saturating_sub(file_bytes);
         // A backlog of less than half a log file needs no working space, so a small disk can receive small shards.
         let small_backlog = (file_bytes / 2).saturating_sub(self.shards.store().message_bytes()) / 2;
         with_working_space.max(small_backlog.min(above_limit.saturating_sub(file_bytes / 2)))
@@ -522,7 +523,10 @@ impl Alarms {
         self.shards.peers().set_own_room_bytes(self.room_for_moves(free, limit));
         let others = self.shards.peers().alarms_of_others();
         let room = self.room_above_working_space(free);
-        self.shards.store().streams().set_alarm_threshold(limit.max(free.saturating_sub(room)));
+        self.shards
+            .store()
+            .streams()
+            .set_alarm_threshold(limit.max(self.enforced_working_space().map_or(0, WorkingSpace::threshold)));
         let is_short = free < limit || room == 0 || self.shards.store().is_full() || self.is_forced(DISK_SHORT);
         self.set_alarm(&self.disk_alarm, is_short || others & DISK_SHORT != 0, "disk", limit);
         (is_short, !is_short && room < u64::from(self.settings.log_file_bytes))
@@ -555,9 +559,42 @@ impl Alarms {
     }
 }
 
+/// The disk space that the log of a node with a backlog needs for compaction.
+#[derive(Clone, Copy)]
+struct WorkingSpace {
+    required_bytes: u64,
+    /// The space in the log that compaction can free.
+    dead_bytes: u64,
+}
+
+impl WorkingSpace {
+    /// The bytes that can be stored before the log lacks its working space.
+    fn room(self, free_bytes: u64) -> u64 {
+        free_bytes.saturating_add(self.dead_bytes).saturating_sub(self.required_bytes)
+    }
+
+    /// The free disk space at which no room is left. It can exceed the current free space.
+    fn threshold(self) -> u64 {
+        self.required_bytes.saturating_sub(self.dead_bytes)
+    }
+}
+
 /// Raises and clears the alarms.
 pub(crate) async fn watch(alarms: Arc<Alarms>) {
     loop {
         tokio::time::sleep(alarms.check()).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::WorkingSpace;
+
+    #[test]
+    fn the_working_space_threshold_includes_an_existing_deficit() {
+        let space = WorkingSpace { required_bytes: 192, dead_bytes: 12 };
+        assert_eq!(space.threshold(), 180);
+        assert_eq!([100, 180, 181].map(|free_bytes| space.room(free_bytes)), [0, 0, 1]);
+        assert_eq!(WorkingSpace { dead_bytes: 200, ..space }.threshold(), 0);
     }
 }
