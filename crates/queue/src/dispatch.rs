@@ -22,6 +22,8 @@ pub struct Dispatch {
 #[derive(Debug, Default)]
 pub(crate) struct Dispatcher {
     pacer: Pacer,
+    /// See [`Machine::set_time_step`].
+    step_ms: u64,
     /// Exists exactly if the settings have a grouping.
     groups: Option<Groups>,
 }
@@ -91,9 +93,16 @@ impl Machine {
     #[inline(never)]
     pub(crate) fn count_dispatched(&mut self) {
         let (now, rate) = (self.now(), self.settings.rule(|limits| limits.dispatch.rate));
-        if let Some(Dispatcher { pacer, groups }) = self.dispatcher.as_deref_mut() {
-            pacer.spend(rate, now);
-            groups.iter_mut().for_each(|groups| groups.end_turn(now));
+        if let Some(Dispatcher { pacer, step_ms, groups }) = self.dispatcher.as_deref_mut() {
+            pacer.spend(rate, now, *step_ms);
+            groups.iter_mut().for_each(|groups| groups.end_turn(now, *step_ms));
+        }
+    }
+
+    /// Sets by how much a [limited time](crate::Shard::limit_time) has last advanced. The rates make up for that interval.
+    pub(crate) fn set_time_step(&mut self, step_ms: u64) {
+        if let Some(dispatcher) = &mut self.dispatcher {
+            dispatcher.step_ms = step_ms;
         }
     }
 

@@ -41,10 +41,10 @@ impl Pacer {
         if self.last_ns == 0 { 0 } else { self.last_ns.saturating_add(rate.interval_ns) }
     }
 
-    /// Counts a delivery.
-    pub(crate) fn spend(&mut self, rate: Option<Rate>, now_ms: u64) {
+    /// Counts a delivery. `step_ms` is the time that the queue has skipped without being able to deliver.
+    pub(crate) fn spend(&mut self, rate: Option<Rate>, now_ms: u64, step_ms: u64) {
         if let Some(rate) = rate {
-            let catch_up_ms = if self.last_ns == 0 { 0 } else { CATCH_UP_MS };
+            let catch_up_ms = if self.last_ns == 0 { 0 } else { CATCH_UP_MS + step_ms };
             let earliest_ns = now_ms.saturating_sub(catch_up_ms).saturating_mul(NANOS_PER_MS);
             self.last_ns = self.next_ns(rate).max(earliest_ns).max(1);
         }

@@ -80,6 +80,8 @@ struct Work {
     now: u64,
     /// How much later than `now` the true time can be. See [`Shard::set_time`].
     uncertainty_ms: u64,
+    /// The distance between the last two time limits, while the time is limited. See [`Shard::limit_time`].
+    step_ms: u64,
     slice: Slice,
     /// The length of the messages that `basic.get` has taken in this turn.
     get_bytes: usize,

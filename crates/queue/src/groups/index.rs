@@ -293,13 +293,13 @@ impl Groups {
     }
 
     /// Ends the turn of the first eligible group. The caller then updates or removes the message that it delivers.
-    pub(crate) fn end_turn(&mut self, now: u64) {
+    pub(crate) fn end_turn(&mut self, now: u64, step_ms: u64) {
         let (turn, id) = self.ring.first().expect("only an eligible group delivers");
         self.ring.remove((turn, id));
         self.now = self.now.max(now);
         let group = Self::group_mut(&mut self.table, id);
         (group.turn, group.is_in_ring) = (0, false);
-        group.pacer.spend(group.rate(&self.grouping), now);
+        group.pacer.spend(group.rate(&self.grouping), now, step_ms);
     }
 
     /// When the next group regains its rate allowance.

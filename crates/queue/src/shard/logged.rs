@@ -374,7 +374,7 @@ impl Shard {
             (entry.dirty, entry.is_paused, entry.is_unreadable) = (false, false, false);
             (entry.timer, entry.counted_bodies) = (None, 0);
         }
-        *self = Self { queues, work: Work { letter_bytes: 0, ..work }, ..Self::default() };
+        *self = Self { queues, work: Work { letter_bytes: 0, step_ms: 0, ..work }, ..Self::default() };
     }
 
     /// Sets the timeouts that [`Shard::begin`] applies.

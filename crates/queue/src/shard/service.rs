@@ -144,8 +144,15 @@ impl Shard {
 
     /// Stops the time with which deadlines are compared at `limit_ms`, or lets it follow the clock again. Later deadlines and timers
     /// wait. New messages and uses still get the current time. [`Shard::reset`] removes the limit.
+    ///
+    /// If one limit follows another, a queue with a rate delivers the allowance of the interval between them at once.
     pub fn limit_time(&mut self, limit_ms: Option<u64>) {
-        if std::mem::replace(&mut self.time_limit_ms, limit_ms) != limit_ms {
+        /// A longer step follows an outage, which must not earn a burst.
+        const MAX_STEP_MS: u64 = 5000;
+        let previous_ms = std::mem::replace(&mut self.time_limit_ms, limit_ms);
+        if previous_ms != limit_ms {
+            let step_ms = previous_ms.zip(limit_ms).map(|(from, to)| to.saturating_sub(from));
+            self.work.step_ms = step_ms.filter(|step_ms| *step_ms <= MAX_STEP_MS).unwrap_or(0);
             self.set_time((self.clock_ms, self.work.latest()));
         }
     }
@@ -214,7 +221,7 @@ impl Shard {
         effects: &mut Vec<Effect>,
     ) -> Served {
         let Some(entry) = self.queues.get_mut(&queue) else { return Served::Gone };
-        let is_draining = entry.is_draining;
+        let (is_draining, step_ms) = (entry.is_draining, self.work.step_ms);
         let (machine, mut cx) = entry.with_context(&mut self.work, allowance, host);
         if machine.consumers.has_news() {
             // The notification precedes the consumer's first delivery.
@@ -227,6 +234,7 @@ impl Shard {
         // A read can find messages that need upkeep.
         if machine.has_upkeep() && result == Ok(false) {
             machine.set_now(cx.now);
+            machine.set_time_step(step_ms);
             if let Some(end_ms) = self.outage_end_ms {
                 machine.outlast_outage(end_ms);
             }

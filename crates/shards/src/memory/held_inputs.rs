@@ -115,11 +115,11 @@ fn admits(
 
 #[cfg(test)]
 mod tests {
-    use queue::{QueueLimits, Settings};
+    use queue::{Dispatch, QueueLimits, Rate, Settings};
 
     use super::*;
     use crate::connections::{Disk, ShardConnections};
-    use crate::test_support::{FakeNode, QUEUE, batch, publish};
+    use crate::test_support::{FakeNode, QUEUE, batch, consume, publish};
 
     /// An in-memory shard with one queue, on a node without a valid lease.
     struct Fixture {
@@ -168,6 +168,16 @@ mod tests {
         assert_eq!(it.turn(1400, vec![publish(4)]), Some(2));
         assert_eq!(it.turn_with_expired_lease(1500), Some(3));
         assert_eq!(it.turn_with_expired_lease(1600), Some(4));
+    }
+
+    #[test]
+    fn a_queue_reaches_its_delivery_rate_under_expired_leases() {
+        let dispatch = Dispatch { rate: Rate::new(100, 1000), ..Dispatch::default() };
+        let mut it = Fixture::new(QueueLimits { max_length: Some(1000), dispatch, ..QueueLimits::default() });
+        it.turn(1100, (2..=1000).map(publish).chain([consume()]).collect());
+        assert_eq!(it.turn_with_expired_lease(1600), Some(999));
+        assert_eq!(it.turn_with_expired_lease(2100), Some(949));
+        assert_eq!(it.turn_with_expired_lease(2600), Some(899));
     }
 
     #[test]
