@@ -12,6 +12,9 @@ use queue::{Machine, Op, Outcome, QueueId, Settings, Shard};
 
 use crate::lease_check::LeaseCheck;
 
+/// An older response ends an outage. Serving the queues as of its request would deliver messages that expired long ago.
+const MAX_RESPONSE_AGE_MS: u64 = 5000;
+
 /// This node's metadata, as one shard reads it.
 pub(crate) trait SettingsSource {
     /// Removes and returns the shard's queues whose settings have changed.
@@ -58,6 +61,8 @@ pub(crate) struct SettingsGate {
     covered: Cutoff,
     /// The shard has waited ever since that request, so `covered` includes the time of the queues and all applied inputs.
     is_state_covered: bool,
+    /// The last response was too old to be used. The next one is used at any age, so a node with a constant long delay still advances.
+    has_skipped_response: bool,
     /// The node has not received a lease since it became the leader of the shard.
     awaits_first_lease: bool,
     lease: LeaseCheck<u64>,
@@ -183,6 +188,12 @@ impl SettingsGate {
             // A request is never answered in its own turn, so this turn's number stands for a valid lease.
             self.is_checked = turn == self.turn;
             let expired = self.requested.take().filter(|_| !self.is_checked);
+            let is_old = expired.is_some_and(|it| shard.clock_ms().saturating_sub(it.time_ms) > MAX_RESPONSE_AGE_MS);
+            self.has_skipped_response = is_old && self.is_always_required && !self.has_skipped_response;
+            if self.has_skipped_response {
+                self.is_state_covered = false;
+                continue;
+            }
             self.covered = expired.unwrap_or(self.covered);
             // Without a TTL or a limit, only single inputs need a lease.
             self.is_state_covered = expired.is_some() && self.is_always_required;

@@ -181,6 +181,16 @@ mod tests {
     }
 
     #[test]
+    fn the_first_lease_after_an_outage_delivers_no_expired_message() {
+        let mut it = Fixture::new(QueueLimits { message_ttl_ms: Some(500), ..QueueLimits::default() });
+        it.turn(1100, vec![consume()]);
+        assert_eq!(it.turn_with_expired_lease(600_000), Some(1), "the consumer waits for the next lease");
+        // The second response is used although it is as old.
+        assert_eq!(it.turn_with_expired_lease(1_200_000), Some(0));
+        assert_eq!(it.shard.queue(QUEUE).map(|queue| queue.counts().unacked), Some(0));
+    }
+
+    #[test]
     fn a_deadline_after_the_request_waits_for_the_next_lease() {
         let ttl = QueueLimits { message_ttl_ms: Some(500), ..QueueLimits::default() };
         let expiry = QueueLimits { expires_ms: Some(500), ..QueueLimits::default() };
