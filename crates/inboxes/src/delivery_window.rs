@@ -146,8 +146,12 @@ impl ConnectionHandle {
     /// Whether the window has waiters and room for them.
     #[inline]
     pub fn is_wave_due(&self) -> bool {
+        self.has_waiters() && self.outstanding.load(Ordering::SeqCst) < Self::OUTSTANDING_LOW
+    }
+
+    /// Whether any waiter is registered.
+    pub fn has_waiters(&self) -> bool {
         self.schedule.has_waiters.load(Ordering::SeqCst)
-            && self.outstanding.load(Ordering::SeqCst) < Self::OUTSTANDING_LOW
     }
 
     /// Removes the waiters that the caller must resume now, and moves the horizon so that they share one window.

@@ -311,6 +311,11 @@ impl ShardConnections {
         handle.clear_horizon_if_idle();
     }
 
+    /// Whether consumers of a connection wait for room in its delivery window.
+    pub(crate) fn has_parked_consumers(&self, connection: u64) -> bool {
+        self.connections.get(&connection).is_some_and(|client| client.handle.has_waiters())
+    }
+
     #[inline]
     pub(crate) fn has_backlog_waiters(&self) -> bool {
         self.backlogs.has_waiters()

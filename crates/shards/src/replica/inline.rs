@@ -7,11 +7,17 @@ use queue::{Op, Outcome};
 use replication::InlineLimits;
 
 use super::Replica;
+use crate::connections::ShardConnections;
 use crate::leader::entry_builder::bytes_of;
 
 impl Replica {
     /// Whether the inputs are few publishes and acknowledgements, their commits or their results, and the turn needs no disk.
-    pub(crate) fn can_run_inline(&self, inputs: &[ShardInput], limits: InlineLimits) -> bool {
+    pub(crate) fn can_run_inline(
+        &self,
+        inputs: &[ShardInput],
+        connections: &ShardConnections,
+        limits: InlineLimits,
+    ) -> bool {
         let (mut steps, mut bytes, mut queues) = (0, 0, Vec::new());
         for input in inputs {
             let entries = match input {
@@ -39,6 +45,13 @@ impl Replica {
                         }
                     }
                     (steps, bytes) = (steps + batch.ops.len(), bytes + bytes_of(batch));
+                    continue;
+                }
+                // A report that resumes a consumer can cause reads from any queue.
+                ShardInput::Leader(LeaderInput::Forwarded { request: Request::Taken { connection, .. }, .. })
+                    if !connections.has_parked_consumers(*connection) =>
+                {
+                    steps += 1;
                     continue;
                 }
                 _ => return false,

@@ -118,7 +118,11 @@ impl InlineTurn for SharedTask {
         if inputs.is_empty() {
             return true;
         }
-        if !task.replica.as_ref().is_some_and(|replica| replica.can_run_inline(&inputs, limits)) {
+        if !task
+            .replica
+            .as_ref()
+            .is_some_and(|replica| replica.can_run_inline(&inputs, &task.clients.connections, limits))
+        {
             mailbox.put_back(&mut inputs);
             return false;
         }
