@@ -30,8 +30,8 @@ pub(crate) struct Sizes {
     pub(crate) space: u64,
     /// The duration of the `tail` workload.
     pub(crate) tail_seconds: u64,
-    /// Type of RabbitMQ's durable queues.
-    pub(crate) rabbit_queue_type: String,
+    /// Type of RabbitMQ's durable queues. `None` chooses it by the number of nodes.
+    pub(crate) rabbit_queue_type: Option<String>,
     pub(crate) delays: Delays,
 }
 
@@ -56,6 +56,8 @@ pub(crate) struct Context {
     /// Where brokers have their directories.
     pub(crate) parent: PathBuf,
     pub(crate) sizes: Sizes,
+    /// Parts of the names of the workloads in which other brokers take part. Empty means all.
+    pub(crate) compare_in: Vec<String>,
     /// Commands that were run, each once, with placeholders for what differs.
     pub(crate) commands: std::cell::RefCell<Vec<String>>,
 }
@@ -112,8 +114,11 @@ impl Context {
 
     /// Options for durable queues of this broker.
     pub(crate) fn durable(&self, broker: &Target) -> String {
+        let default = if broker.nodes.len() > 1 { "quorum" } else { "classic" };
         match broker.kind {
-            Kind::Rabbit => format!("--durable --queue-type {}", self.sizes.rabbit_queue_type),
+            Kind::Rabbit => {
+                format!("--durable --queue-type {}", self.sizes.rabbit_queue_type.as_deref().unwrap_or(default))
+            }
             Kind::Warren | Kind::Lavin | Kind::Floor => "--durable".to_owned(),
         }
     }

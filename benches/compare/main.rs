@@ -36,6 +36,9 @@ struct Options {
     /// Brokers whose name contains one of these
     #[arg(long, value_delimiter = ',')]
     brokers: Vec<String>,
+    /// Other brokers than WarrenMQ take part only in the workloads whose name contains one of these [default: all]
+    #[arg(long, value_delimiter = ',')]
+    compare_in: Vec<String>,
     /// Another WarrenMQ binary to compare with, such as the previous release
     #[arg(long)]
     baseline: Option<PathBuf>,
@@ -74,9 +77,9 @@ struct Options {
     /// Messages that pass while one is held; 5000000 for the full size
     #[arg(long, default_value_t = 300_000)]
     space: u64,
-    /// Type of RabbitMQ's durable queues: quorum syncs before it confirms, as WarrenMQ does
-    #[arg(long, default_value = "quorum")]
-    rabbit_queue_type: String,
+    /// Type of RabbitMQ's durable queues [default: quorum in a cluster, and the faster classic on one node]
+    #[arg(long)]
+    rabbit_queue_type: Option<String>,
     /// Where brokers have their data: the disk that is measured [default: the directory for temporary files]
     #[arg(long)]
     dir: Option<PathBuf>,
@@ -133,7 +136,7 @@ fn main() -> ExitCode {
         rabbit_queue_type: options.rabbit_queue_type,
         delays: options.delays,
     };
-    let context = Context { tool: binary, parent, sizes, commands: Default::default() };
+    let context = Context { tool: binary, parent, sizes, compare_in: options.compare_in, commands: Default::default() };
     let mut all = Vec::new();
     for nodes in options.nodes {
         all.extend(run_shared(&context, &brokers, &options.running, nodes.into(), &chosen));
@@ -178,6 +181,7 @@ fn run_shared(
             }
             for (broker, results) in brokers.iter().zip(&mut rounds) {
                 results.extend(match broker {
+                    Ok(broker) if !takes_part(context, broker.kind, name) => None,
                     Ok(broker) => run.round(context, broker).map(|result| result.map_err(|error| error.to_string())),
                     Err(error) => Some(Err(error.to_string())),
                 });
@@ -197,6 +201,7 @@ fn run_whole(context: &Context, brokers: &[Installed], chosen: &[Workload]) -> V
         eprintln!("{name} ...");
         let once = |broker: &Installed| match broker.kind {
             Kind::Floor if name != "tail" => Vec::new(),
+            kind if !takes_part(context, kind, name) => Vec::new(),
             _ => vec![work(context, broker).map_err(|error| error.to_string())],
         };
         all.push(Results { name: name.clone(), rounds: brokers.iter().map(once).collect() });
@@ -205,6 +210,10 @@ fn run_whole(context: &Context, brokers: &[Installed], chosen: &[Workload]) -> V
         table::table("New brokers for each workload", &brokers.iter().map(|it| it.name).collect::<Vec<_>>(), &all);
     }
     all
+}
+
+fn takes_part(context: &Context, kind: Kind, workload: &str) -> bool {
+    kind == Kind::Warren || wanted(&context.compare_in, workload)
 }
 
 fn wanted(names: &[String], name: &str) -> bool {
