@@ -115,11 +115,13 @@ fn admits(
 
 #[cfg(test)]
 mod tests {
+    use inboxes::ConnectionHandle;
     use queue::{Dispatch, QueueLimits, Rate, Settings};
+    use topology::ConnectionId;
 
     use super::*;
     use crate::connections::{Disk, ShardConnections};
-    use crate::test_support::{FakeNode, QUEUE, batch, consume, publish};
+    use crate::test_support::{CONNECTION, FakeNode, QUEUE, batch, consume, publish};
 
     /// An in-memory shard with one queue, on a node without a valid lease.
     struct Fixture {
@@ -141,6 +143,7 @@ mod tests {
         /// Runs a turn with one new batch. Returns the number of ready messages, or `None` if the queue is deleted.
         fn turn(&mut self, now_ms: u64, ops: Vec<Op>) -> Option<u64> {
             let (mut connections, mut effects) = (ShardConnections::new(Disk::Remote), Vec::new());
+            connections.register(ConnectionHandle::new(ConnectionId(CONNECTION)));
             let mut inputs = vec![ShardInput::Client(ClientInput::Batch(batch(now_ms, ops)))];
             self.shard.set_time((now_ms, now_ms));
             if self.held.admit(&mut inputs, &&self.node, &mut self.shard) {
