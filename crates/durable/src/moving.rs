@@ -11,8 +11,8 @@ use queue::{Chunk, ChunkKind, Machine, Marks, Place, QueueId, Release, Shard};
 use runtime::background;
 use rustc_hash::FxHashMap;
 use storage::{
-    Alive, FileId, FileKind, FileNumber, Interval, NewMessage, QueueKey, Run, SegmentNumber, StorageError, Survivor,
-    Survivors,
+    Alive, FileId, FileKind, FileNumber, Interval, NewMessage, QueueKey, Run, SegmentBuilder, SegmentNumber,
+    StorageError, Survivor, Survivors,
 };
 
 use crate::entry_reading::{location, read_references};
@@ -21,6 +21,8 @@ use crate::stored::{Span, Stored};
 
 /// A repair keeps about this many bytes of messages in memory.
 const REPAIR_BATCH_BYTES: u64 = 16 << 20;
+/// The typical size of a reference to a shared body in a segment.
+const REFERENCE_BYTES: u64 = 4;
 /// A compaction of the log copies about this many messages at a time. Each needs about 125 bytes of memory meanwhile.
 const COPY_BATCH_MESSAGES: u64 = 1 << 16;
 
@@ -129,13 +131,16 @@ pub struct Repair {
     /// The messages at which a new run must start, in the same order.
     starts: Vec<(QueueKey, u64)>,
     queues: Vec<QueueId>,
-    runs: Vec<Run>,
+    /// All batches go into one segment, so a message that several queues share is written once.
+    output: SegmentBuilder,
+    /// The estimated size of the whole copy.
+    copy_bytes: u64,
 }
 
 impl Repair {
     /// Returns `None` if the shard has no messages in the file.
     #[must_use]
-    pub fn of(shard: &Shard, file: FileId) -> Option<Self> {
+    pub fn of(shard: &Shard, reader: &Reader, file: FileId) -> Option<Self> {
         let mut listed = list(shard, &Files::Corrupt { file, end: u32::MAX });
         listed.sort_unstable_by_key(|listed| listed.queue);
         let parts = || listed.iter().flat_map(|listed| listed.parts.iter().map(|part| (listed.queue, part)));
@@ -147,14 +152,16 @@ impl Repair {
             batch: Vec::new(),
             starts: starts.map(|(queue, part)| (QueueKey(queue.0), part.chunk.first)).collect(),
             queues: listed.iter().map(|listed| listed.queue).collect(),
-            runs: Vec::new(),
+            output: reader.segments().builder(reader.group(), listed.len() > 1),
+            copy_bytes: copy_bytes(reader, file, &listed),
         })
     }
 
     /// An estimate of the disk space that the remaining batches need.
     #[must_use]
     pub fn remaining_bytes(&self) -> u64 {
-        self.located.as_slice().iter().map(|stored| u64::from(stored.chunk.bytes)).sum()
+        let unshared: u64 = self.located.as_slice().iter().map(|stored| u64::from(stored.chunk.bytes)).sum();
+        unshared.min(self.copy_bytes.saturating_sub(self.output.body_bytes()))
     }
 
     /// The next messages to read. Empty at the end.
@@ -170,11 +177,11 @@ impl Repair {
         batch
     }
 
-    /// Writes the messages of a batch to a new segment. Blocks.
+    /// Writes the messages of a batch to the new segment. Blocks.
     ///
     /// # Errors
-    /// The write failed, or the new segment is unreadable.
-    pub fn store(&mut self, reader: &Reader, mut messages: Vec<NewMessage>) -> Result<(), StorageError> {
+    /// The write failed. The caller must drop the repair, which deletes the copy.
+    pub fn store(&mut self, mut messages: Vec<NewMessage>) -> Result<(), StorageError> {
         messages.sort_unstable_by_key(|message| (message.queue, message.sequence));
         // A queue keeps every live message within a run, so a run must end at a message that is lost on all replicas.
         let lost = Span::subtract(&self.batch, &Span::list(messages.iter().map(Span::of)));
@@ -187,16 +194,48 @@ impl Repair {
             let run = self.starts.partition_point(|start| *start <= (message.queue, message.sequence));
             message.starts_run = std::mem::replace(&mut previous, run) != run;
         }
-        let runs = reader.segments().store(reader.group(), &messages)?;
-        self.runs.extend(&runs);
-        // While all reads fail, each copy would need another repair.
-        runs.last().map_or(Ok(()), |run| reader.segments().index(run.segment).map(drop))
+        self.output.add(&messages)
     }
 
-    /// The new locations of the batches that were stored. Pass them to [`arrive`] only if these are all batches.
-    #[must_use]
-    pub fn finish(self) -> Moved {
-        Moved::new(self.files, self.queues, &self.runs)
+    /// Makes the copy durable after the last batch, and returns the new locations for [`arrive`]. Blocks.
+    ///
+    /// # Errors
+    /// The write failed, or the new segment is unreadable. The copy is discarded.
+    pub fn finish(self, reader: &Reader) -> Result<Moved, StorageError> {
+        let runs = self.output.finish()?;
+        let moved = Moved::new(self.files, self.queues, &runs);
+        // While all reads fail, each copy would need another repair.
+        if let Some(Err(error)) = runs.last().map(|run| reader.segments().index(run.segment)) {
+            discard(reader, &moved);
+            return Err(error);
+        }
+        Ok(moved)
+    }
+}
+
+/// An estimate of the size of a copy of the listed messages of one file. A message that several queues share counts once.
+fn copy_bytes(reader: &Reader, file: FileId, listed: &[Listed]) -> u64 {
+    match file.kind() {
+        FileKind::Log(_) => {
+            // The chunks of one entry cannot have more distinct bytes than the entry.
+            let (mut entries, mut messages) = (FxHashMap::<u32, u32>::default(), 0);
+            for Part { chunk, .. } in listed.iter().flat_map(|listed| &listed.parts) {
+                let bytes = entries.entry(chunk.offset).or_default();
+                *bytes = bytes.saturating_add(chunk.bytes).min(chunk.length);
+                messages += u64::from(chunk.count);
+            }
+            entries.into_values().map(u64::from).sum::<u64>() + messages * REFERENCE_BYTES
+        }
+        FileKind::Segment(segment) => {
+            let of_queue = |listed: &Listed| listed.parts.iter().map(|part| u64::from(part.chunk.bytes)).sum::<u64>();
+            let (all, largest) = (listed.iter().map(of_queue).sum::<u64>(), listed.iter().map(of_queue).max());
+            match reader.segments().file_bytes(&[segment]) {
+                // The segment was missing at startup, so its size is unknown.
+                0 => all,
+                // A truncated segment can be smaller than the messages of one queue.
+                file_bytes => file_bytes.max(largest.unwrap_or(0)).min(all),
+            }
+        }
     }
 }
 
@@ -385,5 +424,87 @@ fn relocate(
     // A repair omits messages that the other replicas have already removed.
     if lost > 0 && !matches!(moved.files, Files::Corrupt { .. }) {
         tracing::error!(?queue, lost, files = ?moved.files, "unreadable messages were lost during compaction");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use storage::{Completion, DiskFs, GroupId, StoreOptions, Ticket, Written};
+
+    use super::*;
+    use crate::follower_settings;
+
+    const GROUP: GroupId = GroupId(1);
+    /// With one copy for each queue, the message fills three batches.
+    const QUEUES: u64 = 80;
+    const MESSAGE_BYTES: u32 = 500_000;
+
+    struct Ignored;
+
+    impl Completion for Ignored {
+        fn written(&self, _: Written<'_>) {}
+        fn failed(&self, _: GroupId, _: Ticket, _: &StorageError) {}
+    }
+
+    fn open(dir: &std::path::Path) -> (storage::Store, Reader) {
+        let (store, ..) =
+            storage::Store::open(Arc::new(DiskFs), dir, StoreOptions::default(), Arc::new(Ignored)).unwrap();
+        let reader = Reader::new(store.log.clone(), store.segments.clone(), GROUP);
+        (store, reader)
+    }
+
+    /// A shard with one queue for each chunk.
+    fn shard(chunks: impl Iterator<Item = Chunk>) -> Shard {
+        let mut shard = Shard::new();
+        for (queue, chunk) in (0..).map(QueueId).zip(chunks) {
+            let mut machine = Machine::new(queue, follower_settings());
+            machine.enqueue_stored(chunk);
+            shard.restore(queue, machine);
+        }
+        shard
+    }
+
+    #[test]
+    fn the_repair_of_a_log_file_counts_a_shared_message_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let ((_store, reader), file) = (open(dir.path()), FileId::log(FileNumber(1)));
+        let estimate = |entries: u64| {
+            let (bytes, length) = (MESSAGE_BYTES, MESSAGE_BYTES + 100);
+            let chunk = |queue: u64| {
+                let offset = (queue % entries) as u32 * length;
+                Chunk { file: file.to_raw(), offset, length, count: 1, bytes, ..Chunk::default() }
+            };
+            Repair::of(&shard((0..QUEUES).map(chunk)), &reader, file).unwrap().remaining_bytes()
+        };
+        for entries in [1, 2, QUEUES] {
+            assert_eq!(estimate(entries) / u64::from(MESSAGE_BYTES), entries);
+        }
+    }
+
+    #[test]
+    fn the_repair_of_a_segment_counts_and_copies_a_shared_message_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let (_store, reader) = open(dir.path());
+        let (segments, body) = (reader.segments(), Bytes::from(vec![7; MESSAGE_BYTES as usize]));
+        let message = |queue| NewMessage { queue: QueueKey(queue), sequence: 0, body: body.clone(), starts_run: false };
+        let runs = segments.store(GROUP, &(0..QUEUES).map(message).collect::<Vec<_>>()).unwrap();
+        let (file, file_bytes) = (FileId::segment(runs[0].segment), segments.file_bytes(&segments.numbers()));
+
+        let mut repair = Repair::of(&shard(runs.iter().filter_map(chunk_of_run)), &reader, file).unwrap();
+        assert_eq!(repair.remaining_bytes(), file_bytes);
+        for _ in 0..3 {
+            let read = reader.read_stored(&repair.next_batch()).unwrap();
+            assert!(!read.messages.is_empty());
+            repair.store(read.messages).unwrap();
+        }
+        assert!(repair.next_batch().is_empty());
+        let moved = repair.finish(&reader).unwrap();
+        assert_eq!(segments.file_bytes(&segments.numbers()), 2 * file_bytes);
+        assert_eq!(moved.queues.len() as u64, QUEUES);
+        for (queue, chunks) in &moved.queues {
+            let read = reader.read_stored(&[Stored::new(*queue, chunks[0], [(0, 0)])]).unwrap();
+            assert!(chunks[0].file != file.to_raw() && read.messages == [message(queue.0)], "{queue:?}");
+        }
     }
 }

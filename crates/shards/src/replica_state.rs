@@ -208,7 +208,7 @@ impl ReplicaState {
 
     /// Lists the messages in a corrupt file. A [`ReplicaInput::Moved`] must follow.
     pub(crate) fn start_repair(&mut self, file: FileId) -> Option<moving::Repair> {
-        let repair = (!self.is_moving).then(|| moving::Repair::of(&self.queues, file))??;
+        let repair = (!self.is_moving).then(|| moving::Repair::of(&self.queues, &self.reader, file))??;
         (self.is_moving, self.is_move_valid) = (true, true);
         Some(repair)
     }

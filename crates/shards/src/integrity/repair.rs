@@ -12,7 +12,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use durable::moving::{self, Repair};
+use durable::moving::Repair;
 use durable::stored::missing_files;
 use durable::{Guard, Reader};
 use inboxes::{MetadataInput, ReplicaInput};
@@ -185,11 +185,14 @@ async fn move_messages(shards: &Arc<Shards>, shard_id: ShardId, file: FileId) ->
             }
         }
     };
-    let moved = repair.finish();
-    if !is_complete {
-        moving::discard(&reader, &moved);
-    }
-    let moved = is_complete.then_some(moved);
+    let local = reader.clone();
+    // An incomplete repair deletes its copy when it is dropped.
+    let finished = blocking(move || is_complete.then(|| repair.finish(&local)).transpose()).await;
+    let moved = finished.unwrap_or_else(|error| {
+        reader.set_repair_blocked(file, error.is_full());
+        tracing::warn!(%error, "cannot repair corruption yet; retrying");
+        None
+    });
     shards.table().send_to_replica(shard_id, ReplicaInput::Moved { moved, guard: Guard::default() });
     missing_space
 }
@@ -223,9 +226,8 @@ async fn copy_batch(mut repair: Repair, reader: &Reader, fetcher: &Fetcher) -> (
         };
         messages.extend(fetched.messages);
     }
-    let reader = reader.clone();
     blocking(move || {
-        let stored = repair.store(&reader, messages);
+        let stored = repair.store(messages);
         (repair, stored.map(|()| Copied::Batch))
     })
     .await

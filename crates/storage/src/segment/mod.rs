@@ -11,6 +11,7 @@
 
 pub mod format;
 
+mod builder;
 mod copy_out;
 mod cursor;
 mod output;
@@ -39,6 +40,7 @@ use crate::{
     types::{GroupId, QueueKey, SegmentNumber},
 };
 
+pub use builder::SegmentBuilder;
 pub use copy_out::{HEAD_BYTES, Survivor, Survivors};
 pub use format::IndexRun;
 pub use output::RUN_BYTES;

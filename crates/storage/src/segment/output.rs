@@ -1,8 +1,11 @@
 //! Distributes sorted messages over new segments, and describes them as runs.
 
+use std::sync::Arc;
+
 use super::{Run, Shared, format::SEGMENT_RECORD_BYTES, references::Extent, writer::SegmentWriter};
 use crate::{
     error::StorageError,
+    fs::FileSystem,
     log::header::MAX_FILE_BYTES,
     types::{GroupId, QueueKey, SegmentNumber},
 };
@@ -18,22 +21,22 @@ pub(super) struct StoredBody {
 }
 
 /// One or more segments in the making. Unless [`Self::finish`] succeeds, all are deleted.
-pub(super) struct Output<'a> {
-    shared: &'a Shared,
+pub(super) struct Output {
+    shared: Arc<Shared>,
     group: GroupId,
     /// The size at which a segment ends.
     limit: u64,
-    current: Option<SegmentWriter<'a>>,
+    current: Option<SegmentWriter<Arc<dyn FileSystem>>>,
     finished: Vec<SegmentNumber>,
     runs: Vec<Run>,
 }
 
-impl<'a> Output<'a> {
+impl Output {
     /// References cannot leave a segment, so each further segment would repeat the shared bodies. With `has_shared`, a segment can
     /// therefore exceed the usual size, and the caller limits its input instead.
-    pub(super) fn new(shared: &'a Shared, group: GroupId, has_shared: bool) -> Output<'a> {
+    pub(super) fn new(shared: &Arc<Shared>, group: GroupId, has_shared: bool) -> Output {
         let limit = if has_shared { MAX_FILE_BYTES } else { shared.options.segment_bytes }.into();
-        Output { shared, group, limit, current: None, finished: Vec::new(), runs: Vec::new() }
+        Output { shared: Arc::clone(shared), group, limit, current: None, finished: Vec::new(), runs: Vec::new() }
     }
 
     /// Adds a message with its own copy of the body.
@@ -54,8 +57,8 @@ impl<'a> Output<'a> {
                 state.next_number += 1;
                 SegmentNumber(state.next_number - 1)
             };
-            let Shared { fs, dir, node, .. } = self.shared;
-            self.current = Some(SegmentWriter::create(&**fs, dir, *node, number, self.group)?);
+            let Shared { fs, dir, node, .. } = &*self.shared;
+            self.current = Some(SegmentWriter::create(Arc::clone(fs), dir, *node, number, self.group)?);
         }
         let current = self.current.as_mut().expect("the value was created above");
         let stored = StoredBody { segment: current.number(), extent: current.add(queue, sequence, body)? };
@@ -120,7 +123,7 @@ impl<'a> Output<'a> {
     }
 }
 
-impl Drop for Output<'_> {
+impl Drop for Output {
     /// After an error: what was written is superfluous.
     fn drop(&mut self) {
         for number in self.finished.drain(..) {

@@ -39,15 +39,9 @@ impl Segments {
     /// # Errors
     /// A write failed. Nothing was kept.
     pub fn store(&self, group: GroupId, messages: &[NewMessage]) -> Result<Vec<Run>, StorageError> {
-        let mut output = Output::new(&self.shared, group, false);
-        let mut stored: HashMap<&[u8], (QueueKey, StoredBody)> = HashMap::new();
-        for NewMessage { queue, sequence, body, starts_run } in messages {
-            let of_other_queue = stored.get(&body[..]).filter(|(owner, _)| owner != queue).map(|&(_, body)| body);
-            if !output.add_reference(*queue, *sequence, of_other_queue, *starts_run)? {
-                stored.insert(body, (*queue, output.add(*queue, *sequence, [&[], body], *starts_run)?));
-            }
-        }
-        output.finish()
+        let mut builder = self.builder(group, false);
+        builder.add(messages)?;
+        builder.finish()
     }
 
     /// Segments of a group that are due to be rewritten: less than half alive, or too many small ones. With each how many messages are

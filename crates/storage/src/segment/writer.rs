@@ -2,6 +2,7 @@
 
 use std::{
     io::IoSlice,
+    ops::Deref,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -21,9 +22,9 @@ use crate::{
 const BUFFER_BYTES: usize = 1 << 20;
 
 /// A segment that is being written, as `N.new`. Its file is removed unless [`Self::finish`] succeeds.
-pub(super) struct SegmentWriter<'a> {
-    fs: &'a dyn FileSystem,
-    dir: &'a Path,
+pub(super) struct SegmentWriter<F: Deref<Target: FileSystem>> {
+    fs: F,
+    dir: PathBuf,
     node: [u8; 16],
     number: SegmentNumber,
     group: GroupId,
@@ -41,28 +42,28 @@ pub(super) struct SegmentWriter<'a> {
     incomplete: Option<PathBuf>,
 }
 
-impl Drop for SegmentWriter<'_> {
+impl<F: Deref<Target: FileSystem>> Drop for SegmentWriter<F> {
     fn drop(&mut self) {
         // If this fails, the next start removes a file that has not been renamed.
         self.incomplete.iter().for_each(|path| _ = self.fs.remove(path));
     }
 }
 
-impl<'a> SegmentWriter<'a> {
+impl<F: Deref<Target: FileSystem>> SegmentWriter<F> {
     pub(super) fn create(
-        fs: &'a dyn FileSystem,
-        dir: &'a Path,
+        fs: F,
+        dir: &Path,
         node: [u8; 16],
         number: SegmentNumber,
         group: GroupId,
-    ) -> Result<SegmentWriter<'a>, StorageError> {
+    ) -> Result<Self, StorageError> {
         let path = unfinished(dir, number);
         let file = fs.create(&path).map_err(StorageError::io("create", &path))?;
         let buffer = vec![0; SEGMENT_HEADER_BYTES];
         let (index, pending, counter) = Default::default();
         Ok(SegmentWriter {
             fs,
-            dir,
+            dir: dir.to_path_buf(),
             node,
             number,
             group,
@@ -160,13 +161,13 @@ impl<'a> SegmentWriter<'a> {
         };
         self.buffer.extend_from_slice(&index);
         self.flush()?;
-        let aside = unfinished(self.dir, self.number);
+        let aside = unfinished(&self.dir, self.number);
         self.file.write_at(&[IoSlice::new(&header.encode())], 0).map_err(StorageError::io("write", &aside))?;
         self.file.sync().map_err(StorageError::io("sync", &aside))?;
-        let path = segment_path(self.dir, self.number);
+        let path = segment_path(&self.dir, self.number);
         self.fs.rename(&aside, &path).map_err(StorageError::io("rename", &aside))?;
         self.incomplete = Some(path);
-        self.fs.sync_dir(self.dir).map_err(StorageError::io("sync", self.dir))?;
+        self.fs.sync_dir(&self.dir).map_err(StorageError::io("sync", &self.dir))?;
         self.incomplete = None;
         Ok((self.flushed, std::mem::take(&mut self.index)))
     }
@@ -174,7 +175,7 @@ impl<'a> SegmentWriter<'a> {
     fn flush(&mut self) -> Result<(), StorageError> {
         self.file
             .write_at(&[IoSlice::new(&self.buffer)], self.flushed)
-            .map_err(StorageError::io("write", unfinished(self.dir, self.number)))?;
+            .map_err(StorageError::io("write", unfinished(&self.dir, self.number)))?;
         self.flushed += self.buffer.len() as u64;
         self.buffer.clear();
         Ok(())
