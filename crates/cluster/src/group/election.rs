@@ -294,10 +294,16 @@ impl Group {
         Stamp { sent: now, promise: self.promise(), is_renewal: false }
     }
 
-    /// Releases this member's promise in a leadership transfer, or records the promise in a vote. It must precede
-    /// Raft's step.
+    /// Limits the promise that a heartbeat requests, releases this member's promise in a leadership transfer, or records
+    /// the promise in a vote. It must precede Raft's step.
     pub(super) fn note_promises(&mut self, message: &mut Message, now: Duration) {
         match message.get_msg_type() {
+            // The leader can have a longer election timeout. It relies on the promise that the response echoes.
+            MessageType::MsgHeartbeat => {
+                if let Some(stamp) = Stamp::shortened(&message.context, self.config.longest_promise()) {
+                    message.context = stamp.to_vec().into();
+                }
+            }
             // The leader gave up its lease before it started the transfer.
             MessageType::MsgTimeoutNow => self.promised_until = Duration::ZERO,
             MessageType::MsgRequestVote if message.context == CAMPAIGN_TRANSFER && message.term > self.term() => {
@@ -306,7 +312,8 @@ impl Group {
             MessageType::MsgRequestVoteResponse if !message.reject && message.commit_term == 0 => {
                 let bound = Duration::from_micros(std::mem::take(&mut message.commit));
                 if message.term == self.term() && self.raft.raft.state == StateRole::Candidate {
-                    let promised_until = now + bound.min(self.config.longest_promise());
+                    // The voter can have a longer election timeout than this member.
+                    let promised_until = now + bound.min(Stamp::MAX_PROMISE);
                     self.voters_promised_until = self.voters_promised_until.max(promised_until);
                 }
             }

@@ -7,7 +7,7 @@
 //!
 //! A follower still starts an election as soon as its leader closes the connection. Each vote carries the remaining
 //! time of the voter's promise, and the new leader waits for it. That wait overlaps with the election and the first
-//! commit. No promise lasts longer than the election timeout.
+//! commit. No promise lasts longer than the follower's election timeout: the follower shortens a longer one in its response.
 //!
 //! Four cases need further rules:
 //!
@@ -107,6 +107,13 @@ impl Stamp {
     pub(crate) fn promise_in(bytes: &[u8]) -> Duration {
         let bits = bytes.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
         Duration::from_millis(bits >> CLOCK_BITS & ((1 << PROMISE_BITS) - 1))
+    }
+
+    /// The encoded stamp with its promise reduced to `longest`. `None` if the promise does not exceed that.
+    pub(crate) fn shortened(bytes: &[u8], longest: Duration) -> Option<[u8; 8]> {
+        let bits = u64::from_le_bytes(*bytes.first_chunk()?);
+        let excess_ms = Stamp::promise_in(bytes).as_millis().saturating_sub(longest.as_millis()) as u64;
+        (excess_ms > 0).then(|| (bits - (excess_ms << CLOCK_BITS)).to_le_bytes())
     }
 }
 
@@ -238,6 +245,15 @@ mod tests {
         let earlier = Stamp::decode(&7_000_000u64.to_le_bytes(), ms(7001));
         assert_eq!(earlier, Some(Stamp { sent: ms(7000), promise: Duration::ZERO, is_renewal: false }));
         assert_eq!(Stamp::decode(&8_000_000u64.to_le_bytes(), ms(7001)), None, "from the future");
+    }
+
+    #[test]
+    fn a_follower_echoes_no_longer_promise_than_it_keeps() {
+        let requested = Stamp { promise: ms(4750), ..stamp(70) };
+        let echoed = Stamp::shortened(&requested.encode(), ms(950)).unwrap();
+        assert_eq!(Stamp::decode(&echoed, ms(80)), Some(Stamp { promise: ms(950), ..requested }));
+        assert_eq!(Stamp::shortened(&requested.encode(), ms(4750)), None);
+        assert_eq!(Stamp::shortened(&[], ms(950)), None);
     }
 
     #[test]

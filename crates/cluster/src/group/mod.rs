@@ -408,7 +408,7 @@ impl Group {
         if let Some((leader, promise)) = heartbeat
             && self.raft.raft.leader_id == leader
         {
-            self.promised_until = self.promised_until.max(now + promise.min(self.config.longest_promise()));
+            self.promised_until = self.promised_until.max(now + promise);
         }
         self.after_raft();
     }
