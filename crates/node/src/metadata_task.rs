@@ -379,7 +379,7 @@ impl ReplicatedMetadata {
                 self.shards.metadata().set_leader_lease(lease);
                 (self.leads, self.leader, self.leads_since) = (true, None, Instant::now());
                 self.withdraw_conclusions();
-                self.holders.begin(self.peers.now(), self.lease_time());
+                self.holders.begin(self.peers.now(), self.lease_durations().awaited);
                 self.declared_queues.clear();
                 self.known_to_all = Index(0);
                 if self.shards.directory().is_new() && !self.settings.begins_empty {

@@ -209,6 +209,31 @@ fn a_queue_with_a_ttl_confirms_and_delivers_although_all_leases_of_its_leader_ar
 }
 
 #[test]
+fn a_follower_with_a_longer_election_timeout_routes_by_a_binding_that_it_missed() {
+    let (mut cluster, links) = Cluster::start_with_proxies("", |_| {});
+    let Roles { owner: follower, far: leader, near } = Roles::of(&cluster);
+    cluster.stop(follower);
+    cluster.configure(follower, "cluster.election_timeout = 4500");
+    cluster.start_one(follower);
+    cluster.is_whole();
+    eventually("the different values are reported", || {
+        cluster.node(leader).ctl_ok(&["problems"]).contains("different values of cluster.election_timeout")
+    });
+    let mut c = declare_on(cluster.node(leader), "orders");
+    let mut publisher = confirming(cluster.node(follower));
+    // The follower obtains a lease for this unroutable message.
+    publisher.publish("amq.fanout", "", "unroutable");
+    publisher.all_confirmed(1..=1);
+    let partition = [(leader, follower), (follower, leader), (near, follower), (follower, near)];
+    links.block(&partition);
+    c.call(queue_bind("orders", "amq.fanout", ""));
+    publisher.publish("amq.fanout", "", "routed").stays_silent(SILENCE);
+    links.unblock(&partition);
+    publisher.all_confirmed(2..=2);
+    assert_eq!(c.take_text("orders").as_deref(), Some("routed"));
+}
+
+#[test]
 fn a_connection_is_closed_when_a_pause_has_cost_it_its_exclusive_queue() {
     let cluster = Cluster::start();
     let mut owner = Wire::open(cluster.node(1));

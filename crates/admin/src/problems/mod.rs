@@ -5,6 +5,7 @@
 
 mod clocks;
 mod consumers;
+mod election_timeouts;
 mod formation;
 mod integrity;
 mod node;
@@ -197,6 +198,7 @@ impl Admin {
         problems.extend(self.problems_of_storage_limits());
         problems.extend(self.problems_of_policies());
         problems.extend(self.problems_of_shards());
+        problems.extend(self.election_timeout_mismatch());
         for node in &nodes {
             if !node.is_running {
                 // No client depends on a standby.

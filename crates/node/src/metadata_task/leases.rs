@@ -10,6 +10,12 @@
 //!
 //! A node requests leases only while clients use it. The leader relies on its Raft lease, during which no other node leads. A new leader does
 //! not know the leases of its predecessor, so it waits for all nodes until those leases have expired.
+//!
+//! The duration derives from the election timeout, which differs between nodes during a rolling change. Each node therefore publishes its
+//! value in the metadata. A holder uses the shortest of its own and the published values, and a leader waits for the longest. The holder
+//! chooses when it has applied the granted index. If its metadata is at least as new as a leader's, it has a value that this leader has
+//! counted: the leader's own, or the one that the leader published before its restart. If its metadata is older, the same is true with the
+//! roles reversed. A member that has published no value is assumed to have one within the range of the others.
 
 use std::time::Duration;
 
@@ -26,9 +32,21 @@ const RENEWAL_DIVISOR: u32 = 4;
 /// A holder shortens its lease by this percentage, to allow for clock drift.
 const CLOCK_DRIFT_PERCENT: u32 = 10;
 
-/// The duration of a lease.
-pub(super) fn duration(election_timeout: Duration) -> Duration {
-    election_timeout / LEASE_DIVISOR
+/// The duration of a lease for each side. Both are equal if all members have the same election timeout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Durations {
+    /// How long this node uses a lease that it holds.
+    pub(super) held: Duration,
+    /// How long this node, as the leader, waits for the lease of another node.
+    pub(super) awaited: Duration,
+}
+
+impl Durations {
+    /// Derives them from this node's election timeout and the published ones. The latter include this node's value before its restart.
+    pub(super) fn new(own: Duration, published: impl Iterator<Item = Duration>) -> Self {
+        let (shortest, longest) = published.fold((own, own), |(min, max), it| (min.min(it), max.max(it)));
+        Self { held: shortest / LEASE_DIVISOR, awaited: longest / LEASE_DIVISOR }
+    }
 }
 
 /// The leader's record of the lease holders and their applied indexes.
@@ -78,7 +96,8 @@ impl Holders {
     pub(super) fn grant(&mut self, now: Duration, lease: Duration) -> Vec<(MemberId, Duration)> {
         for member in self.requests.keys() {
             if let Some(holder) = self.holders.get_mut(member) {
-                holder.until = now + lease;
+                // An earlier lease can be longer, if the election timeout was lowered since.
+                holder.until = holder.until.max(now + lease);
             }
         }
         self.requests.drain().collect()
@@ -225,6 +244,28 @@ mod tests {
         assert_eq!(holders.grant(ms(1500), LEASE), [(member(3), ms(77))]);
         assert_eq!(holders.known_to_all(Index(6), others(), ms(1600)), Index(5));
         assert_eq!(holders.known_to_all(Index(6), others(), ms(1900)), Index(6));
+    }
+
+    #[test]
+    fn a_holder_uses_the_shortest_election_timeout_and_a_leader_the_longest() {
+        let of = |own, published: &[u64]| {
+            let Durations { held, awaited } = Durations::new(ms(own), published.iter().copied().map(ms));
+            (held.as_millis(), awaited.as_millis())
+        };
+        assert_eq!(of(6000, &[]), (2000, 2000), "no member has published its value");
+        assert_eq!(of(6000, &[900, 900]), (300, 2000), "this node has restarted with a higher value");
+        assert_eq!(of(900, &[6000, 6000]), (300, 2000), "this node has restarted with a lower value");
+        assert_eq!(of(3000, &[900, 3000, 6000]), (300, 2000));
+    }
+
+    #[test]
+    fn a_shorter_grant_does_not_end_the_wait_for_an_earlier_lease() {
+        let mut holders = Holders::default();
+        holders.begin(ms(0), ms(2000));
+        holders.record_applied(member(2), Index(4));
+        holders.record_request(member(2), ms(7));
+        assert_eq!(holders.grant(ms(100), LEASE).len(), 1);
+        assert_eq!(holders.known_to_all(Index(5), [member(2)].into_iter(), ms(1000)), Index(4));
     }
 
     #[test]

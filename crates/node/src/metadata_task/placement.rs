@@ -7,7 +7,7 @@ use replication::FeatureLevel;
 use storage::Index;
 
 use super::ReplicatedMetadata;
-use crate::placement::{NodeFlag, PublishedSettings, StoredPlacement, planning, unpublish};
+use crate::placement::{NodeFlag, PlacementSettings, PublishedSettings, StoredPlacement, planning, unpublish};
 
 /// What the metadata task remembers between two updates.
 #[derive(Debug, Default)]
@@ -66,10 +66,12 @@ impl ReplicatedMetadata {
         if is_pending || !self.peers.all_support(FeatureLevel::LARGE_CLUSTERS) {
             return;
         }
-        let (me, own) = (self.peers.me(), &self.settings.placement);
+        let (me, election_timeout_ms) =
+            (self.peers.me(), u64::try_from(self.peers.election_timeout().as_millis()).ok());
+        let own = PlacementSettings { election_timeout_ms, ..self.settings.placement.clone() };
         let is_member = self.state.nodes.contains_key(&me.raw());
         let is_needed = self.state.nodes.len() > 1 || published.0.contains_key(&me);
-        if is_member && is_needed && published.0.get(&me) != Some(own) {
+        if is_member && is_needed && published.0.get(&me) != Some(&own) {
             self.placement.last_change = self.next;
             return self.keep(&Change { vhost: "".into(), op: own.publish(me).into() }, None);
         }

@@ -9,11 +9,15 @@ use replication::NodeMessage;
 use storage::Index;
 use tokio::time::Instant;
 
-use super::{ReplicatedMetadata, leases};
+use super::ReplicatedMetadata;
+use super::leases::Durations;
 
 impl ReplicatedMetadata {
-    pub(super) fn lease_time(&self) -> Duration {
-        leases::duration(self.peers.election_timeout())
+    /// The lease durations as of the applied metadata.
+    pub(super) fn lease_durations(&self) -> Durations {
+        let published = self.placement.stored.election_timeouts();
+        let of_members = published.filter(|(member, _)| self.state.nodes.contains_key(&member.raw()));
+        Durations::new(self.peers.election_timeout(), of_members.map(|(_, timeout)| timeout))
     }
 
     pub(super) fn tell_leader(&self, progress: Progress) {
@@ -69,17 +73,18 @@ impl ReplicatedMetadata {
         let at = if self.leads {
             self.holders.deadline(self.state.applied, now)
         } else {
-            self.leader.and_then(|_| self.lease.deadline(now, self.lease_time()))
+            self.leader.and_then(|_| self.lease.deadline(now, self.lease_durations().held))
         };
         at.map(|at| Instant::now() + at.saturating_sub(now))
     }
 
     pub(super) fn look_after_leases(&mut self) {
-        let (now, lease, applied) = (self.peers.now(), self.lease_time(), self.state.applied);
+        let (now, applied) = (self.peers.now(), self.state.applied);
+        let Durations { held, awaited } = self.lease_durations();
         if self.leads {
             let is_asked = self.holders.has_requests() || self.lease.is_awaited();
             if is_asked && self.group.has_lease() {
-                for (member, asked_at) in self.holders.grant(now, lease) {
+                for (member, asked_at) in self.holders.grant(now, awaited) {
                     let asked_at_us = u64::try_from(asked_at.as_micros()).unwrap_or(u64::MAX);
                     let granted = Progress::Lease { asked_at_us, applied: applied.0 };
                     self.peers.send(member, &NodeMessage::Progress(granted));
@@ -97,11 +102,11 @@ impl ReplicatedMetadata {
             self.answers.give(known);
             return;
         }
-        if let Some(until) = self.lease.activate(applied, lease, || self.group.matches_leader()) {
+        if let Some(until) = self.lease.activate(applied, held, || self.group.matches_leader()) {
             self.shards.metadata().set_up_to_date_until(until);
             self.serve(until);
         }
-        if self.leader.is_some() && self.lease.should_request(now, lease, || self.shards.metadata().take_relied_on()) {
+        if self.leader.is_some() && self.lease.should_request(now, held, || self.shards.metadata().take_relied_on()) {
             let asked_at_us = u64::try_from(now.as_micros()).unwrap_or(u64::MAX);
             self.tell_leader(Progress::LeaseRequest { asked_at_us, applied: applied.0 });
         }

@@ -32,6 +32,7 @@ pub const MAX_NODE_TAG_BYTES: usize = 128;
 
 const NODE_PREFIX: &str = "node-";
 const LEADER_PREFIX: &str = "leader-";
+const ELECTION_TIMEOUT_FIELD: &str = "election_timeout_ms";
 
 /// The placement settings of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -48,6 +49,8 @@ pub struct PlacementSettings {
     pub shards: Option<u32>,
     /// `cluster.replace_after`.
     pub replace_after_ms: Option<u64>,
+    /// `cluster.election_timeout`. Only published settings have it, and earlier releases do not publish it.
+    pub election_timeout_ms: Option<u64>,
 }
 
 /// The cluster's settings for partial replication. The largest value among the nodes applies, and a missing key counts as its default.
@@ -71,6 +74,7 @@ impl PlacementSettings {
             ("replication_factor", self.replication_factor.map(|factor| factor as u64)),
             ("shards", self.shards.map(u64::from)),
             ("replace_after_ms", self.replace_after_ms),
+            (ELECTION_TIMEOUT_FIELD, self.election_timeout_ms),
         ];
         optional
             .into_iter()
@@ -90,6 +94,7 @@ impl PlacementSettings {
             replication_factor: nodes("replication_factor"),
             shards: value["shards"].as_u64().map(|shards| shards.min(ShardId::MAX_COUNT.into()) as u32),
             replace_after_ms: value["replace_after_ms"].as_u64(),
+            election_timeout_ms: value[ELECTION_TIMEOUT_FIELD].as_u64(),
         }
     }
 }
@@ -217,5 +222,22 @@ mod tests {
             AdminOp::SetParameter { component: "placement".into(), name: "leader-3".into(), value: "171".into() };
         assert_eq!(choose_leader(ShardId(3), Some(member)), chosen);
         assert_eq!(PlacementSettings::from_json(&json!({"tags": 1, "voters": "x"})), PlacementSettings::default());
+    }
+
+    #[test]
+    fn the_published_election_timeouts_exclude_standbys_and_earlier_releases() {
+        let mut stored = StoredPlacement::default();
+        for (raw, election_timeout_ms) in [(0xab, Some(5000)), (2, None), (3, Some(200))] {
+            let settings = PlacementSettings { election_timeout_ms, ..Default::default() };
+            let op = settings.publish(MemberId::from_raw(raw).unwrap());
+            let AdminOp::SetParameter { name, value, .. } = op else { panic!("not a parameter") };
+            let value: Value = serde_json::from_str(&value).unwrap();
+            assert_eq!(value["election_timeout_ms"].as_u64(), election_timeout_ms);
+            assert_eq!(PlacementSettings::from_json(&value), settings);
+            let _ = stored.add(&name, &value);
+        }
+        stored.add("standby-3", &json!(true)).unwrap();
+        let expected = (MemberId::from_raw(0xab).unwrap(), Duration::from_secs(5));
+        assert_eq!(stored.election_timeouts().collect::<Vec<_>>(), [expected]);
     }
 }

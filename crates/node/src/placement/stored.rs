@@ -1,6 +1,7 @@
 //! The parameters of the placement that the metadata leader and the operator's commands write. `docs/formats.md` has their layout.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use cluster::placement::{Recovery, ShardRecord};
 use cluster::{MAX_EPOCH, MAX_MEMBERS, MemberId};
@@ -9,6 +10,8 @@ use metadata::{AdminOp, Directory, PLACEMENT};
 use serde_json::{Value, json};
 use storage::GroupId;
 use topology::ShardId;
+
+use super::{ELECTION_TIMEOUT_FIELD, NODE_PREFIX};
 
 const SHARD: &str = "shard";
 const RECOVERY: &str = "recover";
@@ -56,6 +59,8 @@ pub struct StoredPlacement {
     pub is_replan_requested: bool,
     /// The default replication factor applies. That is not so in a cluster that had more nodes than that factor before its upgrade.
     pub(crate) is_partial_by_default: bool,
+    /// The `cluster.election_timeout` that each node has published.
+    pub(crate) election_timeouts: BTreeMap<MemberId, Duration>,
 }
 
 impl StoredPlacement {
@@ -87,9 +92,19 @@ impl StoredPlacement {
             PARTIAL_BY_DEFAULT => self.is_partial_by_default = true,
             _ if kind == NodeFlag::Standby.prefix() => _ = self.standbys.insert(member()?),
             _ if kind == NodeFlag::Shrunk.prefix() => _ = self.shrunk.insert(member()?),
+            _ if name.starts_with(NODE_PREFIX) => {
+                let timeout = Duration::from_millis(value[ELECTION_TIMEOUT_FIELD].as_u64()?);
+                self.election_timeouts.insert(member()?, timeout);
+            }
             _ => {}
         }
         Some(())
+    }
+
+    /// The published election timeouts, except those of standbys. A standby never leads, and no change waits for its lease.
+    pub(crate) fn election_timeouts(&self) -> impl Iterator<Item = (MemberId, Duration)> {
+        let all = self.election_timeouts.iter().map(|(member, timeout)| (*member, *timeout));
+        all.filter(|(member, _)| !self.standbys.contains(member))
     }
 
     /// The number of shards up to the last one with a record.
