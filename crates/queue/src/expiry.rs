@@ -15,6 +15,8 @@ pub(crate) const TOLERATED_EXCESS: u64 = 100;
 const DROPS_PER_ENQUEUE: u64 = 2;
 /// A read for a deadline also indexes the messages that expire within this many milliseconds. Eviction does not free such slots.
 const INDEX_AHEAD_MS: u64 = 60_000;
+/// [`Machine::stays_within_limits`] runs for each enqueue, so it adds up the sizes of at most this many indexed messages.
+const MAX_SUMMED_SLOTS: usize = 1024;
 
 /// Whether a message has been dead-lettered before. This crate does not parse properties, so it looks for the encoded header name.
 fn has_death_history(message: &Message) -> bool {
@@ -169,6 +171,27 @@ impl Machine {
     fn exceeds_limits(&self, messages: u64, bytes: u64) -> bool {
         let Some(limits) = self.settings.limits.as_deref() else { return false };
         limits.max_length.is_some_and(|max| messages > max) || limits.max_length_bytes.is_some_and(|max| bytes > max)
+    }
+
+    /// Whether the queue is certain to stay within its length limits with these further messages, even if all of its messages
+    /// become ready again.
+    #[must_use]
+    pub fn stays_within_limits(&self, messages: u64, body_bytes: u64) -> bool {
+        let counts = self.counts();
+        let has_byte_limit = self.settings.rule(|limits| limits.max_length_bytes).is_some();
+        let present_bytes = if has_byte_limit { self.exact_body_bytes() } else { Some(0) };
+        present_bytes.is_some_and(|present_bytes| {
+            let messages = counts.ready + counts.unacked + counts.delayed + messages;
+            !self.exceeds_limits(messages, present_bytes.saturating_add(body_bytes))
+        })
+    }
+
+    /// The body bytes of all unsettled messages. `None` if a size is an estimate, or the sum is too costly.
+    fn exact_body_bytes(&self) -> Option<u64> {
+        let unindexed = self.unindexed.measured_bytes().filter(|_| self.slots.len() <= MAX_SUMMED_SLOTS)?;
+        self.slots.range(0, self.next.0).try_fold(unindexed, |sum, (_, slot)| {
+            (!slot.is_estimated()).then_some(sum.saturating_add(u64::from(slot.body_bytes)))
+        })
     }
 
     /// The body bytes of the ready messages.

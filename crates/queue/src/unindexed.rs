@@ -44,6 +44,11 @@ impl Unindexed {
         self.estimated.bytes.saturating_add(self.measured.bytes)
     }
 
+    /// The body bytes, unless they include an estimate.
+    pub(crate) fn measured_bytes(&self) -> Option<u64> {
+        (self.estimated.count == 0).then_some(self.measured.bytes)
+    }
+
     /// Whether the size of this message was counted as an estimate.
     pub(crate) fn is_estimated(&self, number: u64) -> bool {
         self.unmeasured.contains(&number)

@@ -4,15 +4,18 @@
 //! the metadata lease. Other turns do not need it.
 //!
 //! Without a valid lease, the shard requests one, and *waits*: it stops the time of its queues and applies no further inputs. A lease
-//! that has expired on arrival *covers* the inputs and deadlines up to its request, so the shard advances exactly that far.
+//! that has expired on arrival *covers* the inputs and deadlines up to its request, so the shard advances that far. It then also
+//! applies the *uncovered* inputs, up to the first one that can cause a removal.
 
 use std::collections::BTreeSet;
 
-use queue::{Machine, Op, Outcome, QueueId, Settings, Shard};
+use queue::{Enqueue, Machine, Op, Outcome, QueueId, Settings, Shard};
+use rustc_hash::FxHashMap;
 
 use crate::lease_check::LeaseCheck;
 
 /// An older response ends an outage. Serving the queues as of its request would deliver messages that expired long ago.
+/// For the same reason, the gate closes when a request has been pending for this long.
 const MAX_RESPONSE_AGE_MS: u64 = 5000;
 
 /// This node's metadata, as one shard reads it.
@@ -38,6 +41,12 @@ struct Cutoff {
     next_own_batch: u64,
 }
 
+impl Cutoff {
+    fn is_old(self, shard: &Shard) -> bool {
+        shard.clock_ms().saturating_sub(self.time_ms) > MAX_RESPONSE_AGE_MS
+    }
+}
+
 /// Decides which inputs and deadlines a shard may apply.
 #[derive(Debug, Default)]
 pub(crate) struct SettingsGate {
@@ -59,8 +68,18 @@ pub(crate) struct SettingsGate {
     requested: Option<Cutoff>,
     /// The last request whose lease had expired on arrival.
     covered: Cutoff,
-    /// The shard has waited ever since that request, so `covered` includes the time of the queues and all applied inputs.
+    /// The shard has waited ever since that request, so `covered` includes the time of the queues and all applied inputs that can
+    /// cause a removal.
     is_state_covered: bool,
+    /// An input waits for the pending request. No uncovered input overtakes it.
+    is_holding: bool,
+    /// Upper bounds of the number and the body bytes of the messages that have arrived for each queue and are not in it yet. It is
+    /// valid while the gate admits uncovered inputs.
+    arriving: FxHashMap<QueueId, (u64, u64)>,
+    /// The last turn that admitted an uncovered input.
+    last_uncovered_turn: u64,
+    /// A length limit has changed after the uncovered inputs of this turn. The gate is closed until a lease covers them.
+    closed_until_turn: u64,
     /// The last response was too old to be used. The next one is used at any age, so a node with a constant long delay still advances.
     has_skipped_response: bool,
     /// The node has not received a lease since it became the leader of the shard.
@@ -92,10 +111,44 @@ impl SettingsGate {
     /// The queues must not be served, because that could remove messages under superseded settings.
     #[inline]
     pub(crate) fn is_closed(&self) -> bool {
-        self.awaits_first_lease || (self.is_waiting() && self.is_always_required && !self.is_state_covered)
+        self.awaits_first_lease
+            || (self.is_waiting()
+                && ((self.is_always_required && !self.is_state_covered) || !self.covers_turn(self.closed_until_turn)))
     }
 
-    /// A lease request is pending, and only covered inputs are admitted. The response wakes the shard.
+    /// Whether the shard waits, and admits the uncovered inputs that cannot cause a removal.
+    #[inline]
+    pub(crate) fn admits_uncovered(&self) -> bool {
+        self.is_state_covered && !self.is_holding && !self.is_closed()
+    }
+
+    /// Records the ops that have arrived in earlier turns and have not taken effect. It must follow [`Self::begin_turn`] if
+    /// [`Self::admits_uncovered`] is true.
+    pub(crate) fn count_pending<'a>(&mut self, ops: impl Iterator<Item = &'a Op>, shard: &Shard) {
+        for op in ops {
+            match op {
+                Op::Enqueue(enqueue) => {
+                    for &queue in enqueue.targets.as_slice() {
+                        self.add_arriving(queue, enqueue);
+                    }
+                }
+                // It can lower a length limit.
+                Op::Create { queue, settings } | Op::Configure { queue, settings } => {
+                    self.is_holding |= shard.queue(*queue).is_some_and(|machine| machine.settings() != settings);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Counts a message in `arriving`, and returns the new totals of its queue.
+    fn add_arriving(&mut self, queue: QueueId, enqueue: &Enqueue) -> (u64, u64) {
+        let totals = self.arriving.entry(queue).or_default();
+        *totals = (totals.0 + 1, totals.1 + u64::from(enqueue.message.len));
+        *totals
+    }
+
+    /// A lease request is pending, and an input that can cause a removal must be covered. The response wakes the shard.
     #[inline]
     pub(crate) fn is_waiting(&self) -> bool {
         self.requested.is_some()
@@ -159,7 +212,38 @@ impl SettingsGate {
         {
             self.check(source, shard);
         }
-        !self.is_waiting() || (is_covered && !self.is_closed())
+        !self.is_waiting() || self.admits_while_waiting(ops, is_covered, shard)
+    }
+
+    #[cold]
+    fn admits_while_waiting(&mut self, ops: &[Op], is_covered: bool, shard: &Shard) -> bool {
+        if is_covered {
+            return !self.is_closed();
+        }
+        self.is_holding = !(self.admits_uncovered() && ops.iter().all(|op| self.removes_nothing(op, shard)));
+        if !self.is_holding {
+            self.last_uncovered_turn = self.turn;
+        }
+        !self.is_holding
+    }
+
+    /// Whether an uncovered op is certain to cause no removal by rule while the time is stopped. It counts an enqueue in `arriving`.
+    fn removes_nothing(&mut self, op: &Op, shard: &Shard) -> bool {
+        match op {
+            // A new message gets the current time, so even a TTL of zero ends after the time of the queues.
+            Op::Enqueue(enqueue) => enqueue.targets.as_slice().iter().all(|&queue| {
+                let (messages, bytes) = self.add_arriving(queue, enqueue);
+                shard.queue(queue).is_some_and(|machine| machine.stays_within_limits(messages, bytes))
+            }),
+            Op::Settle { outcome: Outcome::Ack, .. }
+            | Op::Attach { .. }
+            | Op::Resume { .. }
+            | Op::Identify(_)
+            | Op::DeadLetterDone { .. }
+            | Op::Count { .. }
+            | Op::Declared { .. } => true,
+            _ => false,
+        }
     }
 
     /// Like [`Self::admits`], for the end of another node's connections. The requeue can exceed a delivery limit or a length limit.
@@ -184,11 +268,11 @@ impl SettingsGate {
             let as_of = source.current_as_of(&mut self.lease, self.turn);
             self.apply_changes(source, shard);
             let Some(turn) = as_of else { return self.wait(shard) };
-            self.awaits_first_lease = false;
+            (self.awaits_first_lease, self.is_holding) = (false, false);
             // A request is never answered in its own turn, so this turn's number stands for a valid lease.
             self.is_checked = turn == self.turn;
             let expired = self.requested.take().filter(|_| !self.is_checked);
-            let is_old = expired.is_some_and(|it| shard.clock_ms().saturating_sub(it.time_ms) > MAX_RESPONSE_AGE_MS);
+            let is_old = expired.is_some_and(|it| it.is_old(shard));
             self.has_skipped_response = is_old && self.is_always_required && !self.has_skipped_response;
             if self.has_skipped_response {
                 self.is_state_covered = false;
@@ -207,6 +291,10 @@ impl SettingsGate {
     /// Records the cutoff of a request that has just been sent. An earlier request that is still pending keeps its cutoff.
     fn wait(&mut self, shard: &mut Shard) {
         self.is_checked = true;
+        self.arriving.clear();
+        if self.requested.is_some_and(|it| it.is_old(shard)) {
+            self.is_state_covered = false;
+        }
         if self.requested.is_none() {
             self.requested = Some(Cutoff { turn: self.turn, time_ms: shard.clock_ms(), ..self.covered });
             if !self.is_state_covered {
@@ -231,8 +319,19 @@ impl SettingsGate {
     fn apply_current(&mut self, queue: QueueId, source: &impl SettingsSource, shard: &mut Shard) -> bool {
         let Some(settings) = source.queue_settings(queue) else { return false };
         self.note(&settings);
-        shard.reconfigure(queue, settings);
+        self.reconfigure(queue, settings, shard);
         true
+    }
+
+    /// Replaces the settings of a queue. A new length limit may itself have been superseded before an uncovered enqueue arrived.
+    pub(crate) fn reconfigure(&mut self, queue: QueueId, settings: Settings, shard: &mut Shard) {
+        let length_limits = |settings: &Settings| {
+            settings.limits.as_deref().map_or((None, None), |it| (it.max_length, it.max_length_bytes))
+        };
+        if shard.queue(queue).is_some_and(|machine| length_limits(machine.settings()) != length_limits(&settings)) {
+            self.closed_until_turn = self.last_uncovered_turn;
+        }
+        shard.reconfigure(queue, settings);
     }
 
     /// Whether an op rejects messages, or requeues messages that can exceed a delivery limit.
@@ -275,6 +374,28 @@ mod tests {
         assert_eq!(gate.covered_until_ms(), 100);
         assert!(gate.admits(&[publish(1)], true, &&node, &mut shard));
         assert!(!gate.admits(&[publish(1)], false, &&node, &mut shard));
+    }
+
+    #[test]
+    fn a_length_limit_that_follows_uncovered_enqueues_closes_the_gate_until_a_lease_covers_them() {
+        let (node, mut shard, mut gate) = (FakeNode::default(), Shard::new(), SettingsGate::default());
+        shard.restore(QUEUE, Machine::new(QUEUE, Settings::default()));
+        node.expire_metadata_lease();
+        gate.note_message_ttl();
+        gate.begin_turn(&&node, &mut shard);
+        node.grant_expired_lease();
+        gate.begin_turn(&&node, &mut shard);
+        gate.begin_turn(&&node, &mut shard);
+        assert!(gate.admits(&[publish(1), publish(2)], false, &&node, &mut shard));
+        let limits = QueueLimits { max_length: Some(1), ..QueueLimits::default() };
+        gate.reconfigure(QUEUE, Settings { limits: Some(Box::new(limits)), ..Settings::default() }, &mut shard);
+        // The pending request precedes the enqueues.
+        for _ in 0..2 {
+            assert!(gate.is_closed());
+            node.grant_expired_lease();
+            gate.begin_turn(&&node, &mut shard);
+        }
+        assert!(!gate.is_closed());
     }
 
     #[test]

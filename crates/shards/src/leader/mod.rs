@@ -253,6 +253,9 @@ impl Leader {
     /// Applies the policies that have changed, and checks the metadata lease if the shard needs it.
     pub(crate) fn begin_turn(&mut self, cx: &mut Context<'_, impl Environment>) {
         self.settings.begin_turn(&cx.env, cx.queues);
+        if self.settings.admits_uncovered() {
+            self.count_pending(cx);
+        }
     }
 
     /// Serves the waiting batches, delivers, and closes the entry if it is due. [`Self::propose`] must follow.
@@ -322,7 +325,10 @@ impl Leader {
     fn close_entry_if_due(&mut self, now_ms: u64, cx: &mut Context<'_, impl Environment>) {
         self.settlements.collect_journals(cx.queues, &cx.env);
         let entry = &mut self.proposals.entry;
-        if !entry.deferred.iter().all(|queue| cx.queues.queue(*queue).is_some_and(Machine::has_delivered_proposed)) {
+        // An open entry keeps its timestamp. The messages of an uncovered input must not get one from before the lease request.
+        if self.settings.is_waiting()
+            || !entry.deferred.iter().all(|queue| cx.queues.queue(*queue).is_some_and(Machine::has_delivered_proposed))
+        {
             entry.end_deferral();
         }
         let is_deferring = !entry.deferred.is_empty();

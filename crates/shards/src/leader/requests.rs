@@ -37,7 +37,10 @@ impl DeferredInput {
 impl Leader {
     /// Serves the new batches of this node's clients.
     pub(crate) fn serve_own(&mut self, cx: &mut Context<'_, impl Environment>) {
-        if !self.may_serve(&cx.env) || (self.settings.is_waiting() && !self.settings.covers_own_batch(self.next_own)) {
+        let is_held = self.settings.is_waiting()
+            && !self.settings.covers_own_batch(self.next_own)
+            && !self.settings.admits_uncovered();
+        if is_held || !self.may_serve(&cx.env) {
             return;
         }
         let pending = cx.forwarder.pending_from(self.next_own);
@@ -50,6 +53,18 @@ impl Leader {
             self.next_own = number + 1;
             self.serve(None, BatchId { incarnation: cx.forwarder.incarnation(), number }, batch, false, cx);
         }
+    }
+
+    /// Passes the uncommitted and the unserved batches to the gate. This node's batches and those of other nodes can overtake each other.
+    #[cold]
+    pub(super) fn count_pending(&mut self, cx: &Context<'_, impl Environment>) {
+        let own = cx.forwarder.pending_from(self.next_own);
+        let forwarded = cx.deferred.iter().filter_map(|deferred| match &deferred.input {
+            LeaderInput::Forwarded { request: Request::Batch(batch), .. } => Some(batch),
+            _ => None,
+        });
+        let batches = self.batches.queued().chain(own.iter().map(|pending| &*pending.batch)).chain(forwarded);
+        self.settings.count_pending(batches.flat_map(|batch| &batch.ops), cx.queues);
     }
 
     pub(super) fn receive_deferred(&mut self, cx: &mut Context<'_, impl Environment>) {

@@ -224,7 +224,8 @@ impl Leader {
                 // Every node sends a creation before its clients use a queue, so most creations find that it exists.
                 Op::Create { queue, settings } | Op::Configure { queue, settings } => {
                     if cx.queues.queue(*queue).is_some_and(|machine| machine.settings() != settings) {
-                        cx.queues.reconfigure(*queue, self.current_settings(*queue, settings, &cx.env));
+                        let settings = self.current_settings(*queue, settings, &cx.env);
+                        self.settings.reconfigure(*queue, settings, cx.queues);
                     }
                 }
                 // An earlier leader has answered it. Other forwarders omit such ops themselves.

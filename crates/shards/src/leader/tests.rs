@@ -760,7 +760,8 @@ fn a_consumer_that_an_uncommitted_deletion_has_cancelled_is_not_adopted() {
 
 #[test]
 fn expired_leases_confirm_and_deliver_the_batches_that_precede_their_requests() {
-    let mut it = Fixture::new(Some(QueueLimits { max_length: Some(10), ..QueueLimits::default() }));
+    // The queue has no room for the uncovered messages.
+    let mut it = Fixture::new(Some(QueueLimits { max_length: Some(2), ..QueueLimits::default() }));
     it.send(1, [consume()]);
     it.node.expire_metadata_lease();
     for number in [2, 3] {
@@ -776,6 +777,22 @@ fn expired_leases_confirm_and_deliver_the_batches_that_precede_their_requests() 
         assert_eq!(effects.iter().filter(|it| matches!(it, Effect::BatchDone { .. })).count(), 1);
         assert_eq!(effects.iter().filter(|it| matches!(it, Effect::Deliver(_))).count(), 2);
     }
+}
+
+#[test]
+fn uncovered_publishes_are_confirmed_while_the_uncommitted_ones_fit_the_length_limit() {
+    let mut it = Fixture::new(Some(QueueLimits { max_length: Some(2), ..QueueLimits::default() }));
+    it.node.expire_metadata_lease();
+    it.begin_turn();
+    it.turn();
+    it.serve_with_expired_lease();
+    for number in 1..=3 {
+        it.begin_turn();
+        it.send(number, [publish(1)]);
+    }
+    it.begin_turn();
+    assert_events!(it.commit(), [Event::BatchDone { number: 1, .. }, Event::BatchDone { number: 2, .. }]);
+    assert_eq!(it.deferred.len(), 1);
 }
 
 #[test]

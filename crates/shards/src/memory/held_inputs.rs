@@ -25,36 +25,42 @@ impl HeldInputs {
     }
 
     /// Begins a turn, and leaves the inputs that may be applied in `inputs`. Returns `false` if the queues must not be served.
-    pub(crate) fn admit(
+    /// `postponed` has the ops that were admitted earlier and are not applied yet.
+    pub(crate) fn admit<'a>(
         &mut self,
         inputs: &mut Vec<ShardInput>,
+        postponed: impl Iterator<Item = &'a Op>,
         source: &impl SettingsSource,
         shard: &mut Shard,
     ) -> bool {
         self.gate.begin_turn(source, shard);
+        if self.gate.admits_uncovered() {
+            self.gate.count_pending(postponed, shard);
+            self.gate.count_pending(self.held.iter().flat_map(|(_, input)| ops_of(input)), shard);
+        }
         let covered = self.held.partition_point(|(turn, _)| self.gate.covers_turn(*turn));
-        let held = self.held.iter_mut().map(|(_, input)| input);
-        for (index, input) in held.chain(inputs.iter_mut()).enumerate() {
-            if !admits_input(&mut self.gate, input, index < covered, source, shard) {
+        let mut admitted = 0;
+        for input in self.held.iter_mut().map(|(_, input)| input).chain(inputs.iter_mut()) {
+            if !admits_input(&mut self.gate, input, admitted < covered, source, shard) {
                 break;
             }
+            admitted += 1;
         }
         if !self.gate.is_waiting() {
             inputs.splice(..0, std::mem::take(&mut self.held).into_iter().map(|(_, input)| input));
             return true;
         }
+        let is_open = !self.gate.is_closed();
+        let admitted = if is_open { admitted } else { 0 };
+        let admitted_held = admitted.min(self.held.len());
         // Statistics remove nothing, and an operator needs them during a network partition.
-        inputs.retain(|input| !matches!(input, ShardInput::Wake));
-        let turn = self.gate.turn();
-        let waiting = inputs.extract_if(.., |it| {
+        let waiting = inputs.extract_if(admitted - admitted_held.., |it| {
             !matches!(it, ShardInput::Query(Query::Survey(..) | Query::Look(..) | Query::StorageBytes(..)))
         });
-        self.held.extend(waiting.map(|input| (turn, input)));
-        if self.gate.is_closed() {
-            return false;
-        }
-        inputs.splice(..0, self.held.drain(..covered).map(|(_, input)| input));
-        true
+        let turn = self.gate.turn();
+        self.held.extend(waiting.filter(|input| !matches!(input, ShardInput::Wake)).map(|input| (turn, input)));
+        inputs.splice(..0, self.held.drain(..admitted_held).map(|(_, input)| input));
+        is_open
     }
 
     /// Takes back the admitted inputs that a turn has left, if the gate waits. In the mailbox, they would follow the later held inputs.
@@ -67,7 +73,16 @@ impl HeldInputs {
     }
 }
 
-/// Whether an input lets the later ones be examined. An input without ops waits only if the gate already does.
+fn ops_of(input: &ShardInput) -> &[Op] {
+    match input {
+        ShardInput::Client(ClientInput::Batch(batch))
+        | ShardInput::Leader(LeaderInput::Forwarded { request: Request::Batch(batch), .. }) => &batch.ops,
+        ShardInput::Client(ClientInput::Ops(ops) | ClientInput::OpsOfEpoch(_, ops)) => ops,
+        _ => &[],
+    }
+}
+
+/// Whether an input may be applied after the earlier ones, unless the gate is closed.
 fn admits_input(
     gate: &mut SettingsGate,
     input: &mut ShardInput,
@@ -86,7 +101,15 @@ fn admits_input(
         ShardInput::Leader(
             LeaderInput::Forwarded { request: Request::Hello { .. }, .. } | LeaderInput::ForwarderLost(_),
         ) => gate.admits_departure(is_covered, source, shard),
-        _ => true,
+        // These cannot cause a removal by rule.
+        ShardInput::Client(ClientInput::Register(_) | ClientInput::Unregister(_) | ClientInput::Limit(..))
+        | ShardInput::Leader(LeaderInput::Forwarded {
+            request: Request::Credit { .. } | Request::Taken { .. } | Request::Ended { .. },
+            ..
+        })
+        | ShardInput::Query(_)
+        | ShardInput::Wake => true,
+        _ => is_covered || !gate.is_waiting(),
     }
 }
 
@@ -116,12 +139,12 @@ fn admits(
 #[cfg(test)]
 mod tests {
     use inboxes::ConnectionHandle;
-    use queue::{Dispatch, QueueLimits, Rate, Settings};
+    use queue::{ConsumerSpec, Dispatch, Intervals, Outcome, QueueLimits, Rate, Sequence, Settings};
     use topology::ConnectionId;
 
     use super::*;
     use crate::connections::{Disk, ShardConnections};
-    use crate::test_support::{CONNECTION, FakeNode, QUEUE, batch, consume, publish};
+    use crate::test_support::{CONNECTION, CONSUMER, FakeNode, QUEUE, batch, consume, publish};
 
     /// An in-memory shard with one queue, on a node without a valid lease.
     struct Fixture {
@@ -146,7 +169,7 @@ mod tests {
             connections.register(ConnectionHandle::new(ConnectionId(CONNECTION)));
             let mut inputs = vec![ShardInput::Client(ClientInput::Batch(batch(now_ms, ops)))];
             self.shard.set_time((now_ms, now_ms));
-            if self.held.admit(&mut inputs, &&self.node, &mut self.shard) {
+            if self.held.admit(&mut inputs, std::iter::empty(), &&self.node, &mut self.shard) {
                 for input in inputs {
                     let ShardInput::Client(ClientInput::Batch(batch)) = input else { panic!("not a batch") };
                     self.shard.apply(batch, &mut connections, &mut effects);
@@ -156,21 +179,75 @@ mod tests {
             self.shard.queue(QUEUE).map(|queue| queue.counts().ready)
         }
 
+        /// Like [`Self::new`], after an expired lease that was requested at 1100. The next request is from 1200.
+        fn covered(limits: QueueLimits) -> Self {
+            let mut it = Self::new(limits);
+            it.turn(1100, Vec::new());
+            it.turn_with_expired_lease(1200);
+            it
+        }
+
         fn turn_with_expired_lease(&mut self, now_ms: u64) -> Option<u64> {
             self.node.grant_expired_lease();
             self.turn(now_ms, Vec::new())
         }
     }
 
+    fn settle(sequence: u64, outcome: Outcome) -> Op {
+        Op::Settle { queue: QUEUE, consumer: CONSUMER, outcome, sequences: Intervals::one(Sequence(sequence)) }
+    }
+
     #[test]
     fn each_expired_lease_admits_the_inputs_that_precede_its_request() {
         let mut it = Fixture::new(QueueLimits { max_length: Some(10), ..QueueLimits::default() });
-        assert_eq!(it.turn(1100, vec![publish(2)]), Some(1));
-        assert_eq!(it.turn(1200, vec![publish(3)]), Some(1));
+        let reject_and_publish = |number| vec![settle(0, Outcome::Discard), publish(number)];
+        assert_eq!(it.turn(1100, reject_and_publish(2)), Some(1));
+        assert_eq!(it.turn(1200, reject_and_publish(3)), Some(1));
         assert_eq!(it.turn_with_expired_lease(1300), Some(2));
-        assert_eq!(it.turn(1400, vec![publish(4)]), Some(2));
+        assert_eq!(it.turn(1400, reject_and_publish(4)), Some(2));
         assert_eq!(it.turn_with_expired_lease(1500), Some(3));
         assert_eq!(it.turn_with_expired_lease(1600), Some(4));
+    }
+
+    #[test]
+    fn publishes_and_acknowledgements_do_not_wait_for_the_next_lease() {
+        let mut it = Fixture::covered(QueueLimits { message_ttl_ms: Some(500), ..QueueLimits::default() });
+        assert_eq!(it.turn(1210, vec![publish(2), publish(3)]), Some(3));
+        let spec = ConsumerSpec { prefetch: 1, ..ConsumerSpec::default() };
+        assert_eq!(it.turn(1220, vec![Op::Attach { queue: QUEUE, consumer: CONSUMER, spec, token: None }]), Some(2));
+        assert_eq!(it.turn(1230, vec![settle(0, Outcome::Ack)]), Some(1));
+        assert_eq!(it.turn(1240, vec![settle(1, Outcome::Ack)]), Some(0));
+    }
+
+    #[test]
+    fn inputs_wait_from_the_first_publish_that_can_exceed_a_length_limit() {
+        let messages = QueueLimits { max_length: Some(3), ..QueueLimits::default() };
+        // An arriving message counts with its envelope and properties, which have four bytes.
+        let bytes = QueueLimits { max_length_bytes: Some(7), ..QueueLimits::default() };
+        for limits in [messages, bytes] {
+            let mut it = Fixture::covered(limits);
+            assert_eq!(it.turn(1210, vec![publish(2)]), Some(2));
+            assert_eq!(it.turn(1220, vec![publish(3), publish(4)]), Some(2));
+            assert_eq!(it.turn(1230, vec![consume()]), Some(2));
+            assert_eq!(it.turn_with_expired_lease(1300), Some(2));
+            assert_eq!(it.turn_with_expired_lease(1400), Some(0));
+        }
+    }
+
+    #[test]
+    fn an_uncovered_message_with_a_ttl_of_zero_expires_under_a_lease_that_was_requested_after_it() {
+        let mut it = Fixture::covered(QueueLimits { message_ttl_ms: Some(0), ..QueueLimits::default() });
+        assert_eq!(it.turn(1210, vec![publish(2)]), Some(1));
+        assert_eq!(it.turn_with_expired_lease(1300), Some(1));
+        assert_eq!(it.turn_with_expired_lease(1400), Some(0));
+    }
+
+    #[test]
+    fn a_shard_stops_serving_when_its_lease_request_stays_unanswered() {
+        let mut it = Fixture::covered(QueueLimits { message_ttl_ms: Some(500), ..QueueLimits::default() });
+        assert_eq!(it.turn(6200, vec![publish(2)]), Some(2));
+        assert_eq!(it.turn(6201, vec![consume()]), Some(2));
+        assert!(it.held.gate.is_closed());
     }
 
     #[test]

@@ -123,7 +123,8 @@ impl MemoryShard {
     fn turn(&mut self, context: &ShardContext, inputs: &mut Vec<ShardInput>) {
         self.queues.set_time(clock::bounds_ms());
         let env = NodeEnvironment::new(context, self.slot);
-        let may_serve = self.held.as_mut().is_none_or(|held| held.admit(inputs, &env, &mut self.queues));
+        let may_serve =
+            self.held.as_mut().is_none_or(|held| held.admit(inputs, self.postponed.ops(), &env, &mut self.queues));
         let mut remaining = inputs.drain(..);
         while !self.queues.is_get_limit_reached()
             && let Some(input) = remaining.next()

@@ -23,6 +23,11 @@ fn is_get(op: &Op) -> bool {
 }
 
 impl PostponedGets {
+    /// The ops of all postponed batches.
+    pub(super) fn ops(&self) -> impl Iterator<Item = &Op> {
+        self.batches.iter().flat_map(|(_, accepted)| &accepted.batch.ops)
+    }
+
     /// Returns the batch unless it has to wait. `has_room` says whether the node's backlog of replies has room.
     #[inline]
     pub(super) fn admit(&mut self, node: MemberId, accepted: AcceptedBatch, has_room: bool) -> Option<AcceptedBatch> {
