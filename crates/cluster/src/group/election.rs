@@ -259,6 +259,11 @@ impl Group {
         (self.config.promise + self.lease.round_trip() * ROUND_TRIPS).min(longest)
     }
 
+    /// Whether this member leads, and a majority answers its heartbeats within half an election timeout. That is ample for a lease.
+    pub(crate) fn has_fast_heartbeats(&self) -> bool {
+        self.leading && self.lease.round_trip() < self.config.election_timeout() / 2
+    }
+
     /// Sends lease heartbeats if they are due. Raft's own heartbeats are too infrequent and cost more.
     pub(crate) fn renew_lease(&mut self, now: Duration, out: &mut Output) {
         let interval = self.promise() / RENEWALS_PER_LEASE;

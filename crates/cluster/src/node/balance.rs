@@ -11,6 +11,9 @@
 //! A catch-up can saturate the connections of its node, and would delay all groups that the node leads. Such a node reports a reach
 //! that is lower by one, unless no other node has its reach. A node that is still starting cannot serve its shards, so it always reports
 //! the lower reach. Nodes that start together then have equal reaches. A node that serves no clients also reports the lower reach.
+//!
+//! So does a *distant* node, whose round trips to a majority are too long for a lease. Its peers still count it as reached, so their
+//! reach is greater. If all nodes are distant, their reaches are equal.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -27,6 +30,9 @@ const STATUSES: u32 = 4;
 /// A node with a lower reach than a peer transfers leadership after this many status intervals. Nodes notice a failure or a return at
 /// slightly different times.
 const OUTREACHED_AFTER: u32 = 3;
+/// Replaces [`OUTREACHED_AFTER`] on a distant node. Round trips are sampled once per second, so its peers can take that much longer to
+/// report that they are distant too. It grows with the election timeout.
+const DISTANT_OUTREACHED_AFTER: Duration = Duration::from_secs(3);
 /// A disk counts as frozen when a write is overdue by this many election timeouts.
 const FROZEN_AFTER: u32 = 10;
 
@@ -140,6 +146,34 @@ impl Node {
         self.peers.stalled().chain(self.is_stalled().then_some(self.me)).collect()
     }
 
+    /// Records that the round trip to a peer is persistently too long for a lease. Call it periodically while that lasts.
+    pub fn note_distant_peer(&mut self, peer: MemberId, now: Duration) {
+        self.distant_peers.insert(peer, now);
+    }
+
+    /// Updates whether this node is distant. Only voters count, so a standby has no effect.
+    pub(super) fn watch_round_trips(&mut self, now: Duration) {
+        self.distant_peers.retain(|_, at| now.saturating_sub(*at) <= self.config.recovered_after);
+        let needs_distant_peer = |group: &Group| {
+            let configuration = group.configuration();
+            configuration.voters.contains(&self.me)
+                && !configuration.quorum(|voter| !self.distant_peers.contains_key(&voter))
+        };
+        let affected = || self.groups.values().map(Mutex::lock).filter(|group| needs_distant_peer(group));
+        // Client traffic can delay the measurements on a saturated connection. Heartbeats overtake that traffic.
+        let is_distant = !self.distant_peers.is_empty()
+            && affected().next().is_some()
+            && !affected().any(|group| group.has_fast_heartbeats());
+        if is_distant && !self.is_distant {
+            tracing::warn!(
+                "round trips to a majority are too long for the election timeout; transferring leadership to closer nodes, if there are any"
+            );
+        } else if self.is_distant && !is_distant {
+            tracing::info!("round trips to a majority are back to normal");
+        }
+        self.is_distant = is_distant;
+    }
+
     /// Updates this node's reach, and sends the periodic status.
     pub(super) fn watch_peers(&mut self, now: Duration) {
         let interval = self.config.election_timeout() / STATUSES;
@@ -152,8 +186,10 @@ impl Node {
         let reached = members.iter().filter(|member| **member == self.me || self.peers.is_reachable(**member)).count();
         let reached = u8::try_from(reached).unwrap_or(u8::MAX);
         let can_replace = |peer: &MemberId| self.may_lead(*peer) && self.peers.reach(*peer) >= reached;
-        let yields =
-            self.is_starting || self.avoids_leadership || (self.is_catching_up() && members.iter().any(can_replace));
+        let yields = self.is_starting
+            || self.avoids_leadership
+            || self.is_distant
+            || (self.is_catching_up() && members.iter().any(can_replace));
         self.reach = reached.saturating_sub(yields.into()).max(NodeStatus::NOT_RECEIVING + 1);
         let is_outreached = members.iter().any(|member| self.peers.reach(*member) > self.reach);
         self.outreached_since = is_outreached.then(|| self.outreached_since.unwrap_or(now));
@@ -227,7 +263,11 @@ impl Node {
         }
         let must_leave = self.draining || self.clock_outliers.contains(&self.me);
         let unfit = must_leave || self.stalled_at.is_some();
-        let delay = self.config.election_timeout() / STATUSES * OUTREACHED_AFTER;
+        let delay = if self.is_distant {
+            self.config.scaled(DISTANT_OUTREACHED_AFTER)
+        } else {
+            self.config.election_timeout() / STATUSES * OUTREACHED_AFTER
+        };
         let is_outreached = self.outreached_since.is_some_and(|since| now.saturating_sub(since) >= delay);
         let mut moves: Vec<(GroupId, MemberId)> = Vec::new();
         for (id, group) in self
@@ -274,6 +314,9 @@ impl Node {
         let long_enough = self.peers.good_for(preferred, now) >= self.config.balance_after;
         // An election that needs the vote of a slow disk can interrupt the group for many timeouts.
         let is_quick = || group.configuration().quorum(|voter| voter == self.me || self.peers.has_fast_disk(voter));
-        (preferred != self.me && long_enough && is_quick() && group.can_take_over(preferred)).then_some(preferred)
+        // A transfer to a distant peer can time out. A peer that has just restarted does not know yet that it is distant.
+        let is_near = !self.distant_peers.contains_key(&preferred);
+        (preferred != self.me && long_enough && is_near && is_quick() && group.can_take_over(preferred))
+            .then_some(preferred)
     }
 }

@@ -1,6 +1,6 @@
-//! Leadership transfers among nodes with slow and frozen disks.
+//! Leadership transfers among nodes with slow disks, frozen disks and long round trips.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use super::closing_tests::{Cluster, GROUP, member};
 
@@ -41,4 +41,69 @@ fn a_peer_that_has_recovered_is_no_longer_blocked_while_another_stays_frozen() {
     node.note_blocked_peers(&BTreeSet::new(), BTreeSet::from([frozen]), later);
     node.watch_disk(later);
     assert_eq!(Vec::from_iter(node.blocked_peers.keys().copied()), [frozen]);
+}
+
+/// Three nodes, after the group has moved to its preferred leader.
+fn balanced_cluster() -> Cluster {
+    let mut cluster = Cluster::with_voters(3);
+    cluster.run_for(9);
+    cluster
+}
+
+fn terms(cluster: &Cluster) -> Vec<u64> {
+    cluster.nodes.iter().map(|node| node.view(GROUP).unwrap().term.0).collect()
+}
+
+/// Simulates some seconds. In each, a host notes the peers for which `is_distant(host, peer)` holds.
+fn run_with_distant_peers(cluster: &mut Cluster, seconds: u32, is_distant: impl Fn(usize, usize) -> bool) {
+    for _ in 0..seconds {
+        for (host, node) in cluster.nodes.iter_mut().enumerate() {
+            for peer in (0..3).filter(|peer| *peer != host && is_distant(host, *peer)) {
+                node.note_distant_peer(member(peer), cluster.now);
+            }
+        }
+        cluster.run_for(1);
+    }
+}
+
+#[test]
+fn a_distant_node_does_not_lead_until_its_round_trips_recover() {
+    for round_trip_ms in [900, 1500, 3000] {
+        let mut cluster = balanced_cluster();
+        let slow = leader(&cluster);
+        cluster.latency = Some((member(slow), Duration::from_millis(round_trip_ms)));
+        run_with_distant_peers(&mut cluster, 15, |host, peer| host == slow || peer == slow);
+        assert_ne!(leader(&cluster), slow, "{round_trip_ms} ms");
+
+        // A restarted node has no measurements.
+        let before = terms(&cluster);
+        cluster.nodes[slow].distant_peers.clear();
+        run_with_distant_peers(&mut cluster, 8, |_, peer| peer == slow);
+        assert_eq!(terms(&cluster), before, "{round_trip_ms} ms");
+
+        cluster.latency = None;
+        cluster.run_for(15);
+        assert_eq!(leader(&cluster), slow, "{round_trip_ms} ms");
+    }
+}
+
+#[test]
+fn a_leader_stays_if_its_heartbeats_are_fast_or_no_node_is_closer() {
+    let mut cluster = balanced_cluster();
+    let (first, before) = (leader(&cluster), terms(&cluster));
+    // The leader's connections are saturated, which does not delay heartbeats.
+    run_with_distant_peers(&mut cluster, 8, |host, peer| host == first || peer == first);
+    assert_eq!(terms(&cluster), before);
+
+    // All nodes are distant, and the leader detects that two seconds before its peers.
+    cluster.latency = Some((member(first), Duration::from_millis(600)));
+    run_with_distant_peers(&mut cluster, 2, |host, _| host == first);
+    run_with_distant_peers(&mut cluster, 8, |_, _| true);
+    assert_eq!(terms(&cluster), before);
+
+    // Only a follower is distant.
+    cluster.latency = None;
+    let slow = (first + 1) % 3;
+    run_with_distant_peers(&mut cluster, 15, |host, peer| host == slow || peer == slow);
+    assert_eq!(terms(&cluster), before);
 }

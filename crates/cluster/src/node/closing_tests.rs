@@ -24,6 +24,10 @@ pub(super) struct Cluster {
     is_disk_full: bool,
     /// This node neither runs nor receives messages.
     stopped: Option<MemberId>,
+    /// A node, and the round trip of its connections.
+    pub(super) latency: Option<(MemberId, Duration)>,
+    /// The delayed messages, each with its arrival time, sender and receiver.
+    in_flight: Vec<(Duration, MemberId, MemberId, Bytes)>,
 }
 
 impl Cluster {
@@ -48,7 +52,15 @@ impl Cluster {
             (node, (writer, reports))
         };
         let (nodes, disks) = (0..count).map(open).unzip();
-        Self { nodes, disks, now: Duration::ZERO, is_disk_full: false, stopped: None }
+        Self {
+            nodes,
+            disks,
+            now: Duration::ZERO,
+            is_disk_full: false,
+            stopped: None,
+            latency: None,
+            in_flight: Vec::new(),
+        }
     }
 
     fn sync(&mut self, host: usize) {
@@ -88,14 +100,24 @@ impl Cluster {
             if self.stopped == Some(to) {
                 continue;
             }
+            let latency = self.latency.filter(|(slow, _)| [member(host), to].contains(slow));
+            let delay = latency.map_or(Duration::ZERO, |(_, round_trip)| round_trip / 2);
+            self.in_flight.push((now + delay, member(host), to, message.to_bytes()));
+        }
+        for (_, from, to, bytes) in self.in_flight.extract_if(.., |message| message.0 <= now) {
             let receiver = self.nodes.iter_mut().find(|node| node.me == to).unwrap();
-            receiver.receive(member(host), &message.to_bytes(), now).unwrap();
+            receiver.receive(from, &bytes, now).unwrap();
         }
     }
 
     /// Simulates three seconds.
     pub(super) fn run(&mut self) {
-        for _ in 0..300 {
+        self.run_for(3);
+    }
+
+    /// Simulates this many seconds.
+    pub(super) fn run_for(&mut self, seconds: u32) {
+        for _ in 0..seconds * 100 {
             self.now += Duration::from_millis(10);
             (0..self.nodes.len()).for_each(|host| self.step(host));
         }

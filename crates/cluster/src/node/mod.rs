@@ -139,6 +139,10 @@ pub struct Node {
     frozen_peers: BTreeSet<MemberId>,
     /// A write is so overdue that it may never complete.
     is_frozen: bool,
+    /// When each peer was last reported by [`Node::note_distant_peer`]. An entry expires after `recovered_after`.
+    distant_peers: BTreeMap<MemberId, Duration>,
+    /// This node votes in a group in which every majority includes a distant peer, so it could not keep that group's lease.
+    is_distant: bool,
     /// See [`Node::set_clock_outliers`].
     clock_outliers: BTreeSet<MemberId>,
     /// See [`Node::set_standbys`].
@@ -192,6 +196,8 @@ impl Node {
             blocked_peers: BTreeMap::new(),
             frozen_peers: BTreeSet::new(),
             is_frozen: false,
+            distant_peers: BTreeMap::new(),
+            is_distant: false,
             clock_outliers: BTreeSet::new(),
             standbys: BTreeSet::new(),
             lost: BTreeSet::new(),
@@ -443,6 +449,7 @@ impl Node {
         if ticks > 0 {
             self.poll_transfers(now);
             self.watch_disk(now);
+            self.watch_round_trips(now);
             self.watch_peers(now);
             let can_commit =
                 |member| member == self.me || self.peers.is_reachable(member) && !self.frozen_peers.contains(&member);

@@ -228,12 +228,17 @@ impl ClusterTime {
         let sample = Sample::new(report, clock::monotonic_ms());
         let round_trip_ms = sample.age_ms(sample.received_ms);
         let sent_at = self.peers.now().saturating_sub(Duration::from_millis(round_trip_ms));
-        self.peers.update(from, |peer| {
+        let election_timeout = self.peers.election_timeout();
+        let is_distant = self.peers.update(from, |peer| {
             peer.round_trips.add(round_trip_ms);
             peer.responsive_at = sent_at;
+            peer.round_trips.is_too_long_for_lease(election_timeout)
         });
         self.state.lock().add_sample(from, sample);
         self.update_time();
+        if is_distant {
+            self.groups.with_node(|node, now| node.note_distant_peer(from, now));
+        }
     }
 
     /// Sets the cluster time from the current samples, and tells the consensus core which nodes should not lead.
