@@ -41,6 +41,8 @@ pub struct Administration {
     pub(crate) host_names: HostNames,
     /// Held by the backup or restore that is running.
     pub(crate) transfer: tokio::sync::Mutex<()>,
+    /// Held by the `drain` or `revive` that is running.
+    pub(crate) maintenance: tokio::sync::Mutex<()>,
     /// This node's parts of the backups that other nodes coordinate.
     pub(crate) backup_sessions: BackupSessions,
 }
@@ -61,6 +63,7 @@ impl Administration {
             facts: parking_lot::Mutex::default(),
             host_names: HostNames::new(),
             transfer: tokio::sync::Mutex::new(()),
+            maintenance: tokio::sync::Mutex::new(()),
             backup_sessions: BackupSessions::default(),
         }
     }

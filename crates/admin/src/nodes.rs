@@ -19,6 +19,8 @@ use crate::{Admin, AdminError, Row, row};
 
 /// How long a node that is drained waits for others to take over what it leads.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a drained node waits for its connections to end. A connection ends its consumers before its client responds to the close.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A queue without a leader for so long is reported: as long as RabbitMQ waits for a leader's answer.
 const ELECTION_PATIENCE: Duration = Duration::from_secs(5);
 /// Until then it is looked at so often.
@@ -208,22 +210,40 @@ impl Admin {
         Ok(self.link.change(Change { vhost: "".into(), op }).await?)
     }
 
-    /// Puts the node into maintenance: other nodes take over what it leads, and its clients are sent away. The listener has stopped
-    /// that before.
-    pub async fn drain(&self) {
+    /// Puts the node into maintenance mode: transfers its leaderships, closes its connections and waits for their consumers to end.
+    /// `stop_listeners` runs first, after any concurrent `drain` or `revive` has finished.
+    pub async fn drain(&self, stop_listeners: impl FnOnce()) {
+        let _guard = self.shared.maintenance.lock().await;
+        stop_listeners();
         self.node.close_to_clients(true);
         self.node.groups().drain(DRAIN_TIMEOUT).await;
         let closed = self.node.connections().close(MAINTENANCE, |_| true);
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, self.node.await_no_connections()).await;
+        self.await_detachments().await;
         tracing::warn!(
             closed_connections = closed,
             "node is in maintenance (drain) mode: it accepts no clients, and leads only queues that no other node can take over"
         );
     }
 
-    /// Ends maintenance.
-    pub fn revive(&self) {
+    async fn await_detachments(&self) {
+        if !self.node.await_detachments().await {
+            tracing::warn!(
+                "some queue leaders have not ended this node's consumers in maintenance (drain) mode; their auto-delete queues can be deleted"
+            );
+        }
+    }
+
+    /// Ends maintenance mode. `start_listeners` runs last, before any concurrent `drain` starts.
+    pub async fn revive(&self, start_listeners: impl FnOnce()) {
+        let _guard = self.shared.maintenance.lock().await;
+        // The wait in `drain` may have timed out.
+        if self.node.is_in_maintenance() {
+            self.await_detachments().await;
+        }
         self.node.close_to_clients(false);
         self.node.groups().revive();
+        start_listeners();
         tracing::info!("node was revived from maintenance (drain) mode and accepts clients again");
     }
 

@@ -27,7 +27,8 @@ use crate::settings::Settings;
 
 /// How long a node that stops waits for others to take over what it leads.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a stopping node waits for the leaders to end its consumers. It covers an election. A shard without a majority never responds.
+/// How long a stopping or drained node waits for the leaders to end its consumers. It covers an election. A shard without a majority
+/// never responds.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long an answer is waited for. On a full disk changes wait for space; the caller is told that they do.
@@ -281,13 +282,25 @@ impl Node {
     /// Closes all client connections with `320 CONNECTION_FORCED`, and waits up to `timeout` for them and their consumers to end.
     pub async fn close_connections(&self, timeout: Duration) {
         self.connections.tell_all(|| Event::Shutdown);
-        let deadline = tokio::time::Instant::now() + timeout;
-        while self.connections.count() > 0 && tokio::time::Instant::now() < deadline {
+        let _ = tokio::time::timeout(timeout, async {
+            self.await_no_connections().await;
+            self.await_detachments().await
+        })
+        .await;
+    }
+
+    /// Waits until all client connections have ended. It has no timeout.
+    pub async fn await_no_connections(&self) {
+        while self.connections.count() > 0 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        // A leader would treat the remaining consumers as those of a failed node, and delete their auto-delete queues.
-        let deadline = deadline.min(tokio::time::Instant::now() + DETACH_TIMEOUT);
-        let _ = tokio::time::timeout_at(deadline, self.shards.await_detachments()).await;
+    }
+
+    /// Waits until the leaders have ended the consumers of this node's closed connections. Returns `false` on timeout.
+    ///
+    /// A leader deletes the auto-delete queue of a consumer that ends after its node has gone down or has left maintenance mode.
+    pub async fn await_detachments(&self) -> bool {
+        tokio::time::timeout(DETACH_TIMEOUT, self.shards.await_detachments()).await.is_ok()
     }
 
     /// Writes what the durable shards still have for the log, and closes it. Comes last: nothing durable works after it.

@@ -2,6 +2,7 @@
 
 use std::net::TcpStream;
 use std::os::unix::fs::symlink;
+use std::time::Duration;
 
 use amq_protocol::types::AMQPValue;
 use warrenmq_tests::cluster::Cluster;
@@ -134,6 +135,30 @@ fn the_consumers_of_a_drained_node_get_their_messages_on_another_node() {
         eventually("the queue is deleted", || !cluster.node(1).ctl_ok(&["list_queues", "name"]).contains("empty"));
         assert_messages_return(cluster.node(1));
     });
+}
+
+#[test]
+fn drain_returns_after_the_leader_has_ended_the_consumers() {
+    // The long election timeout keeps the delayed inter-node connection open.
+    let (cluster, links) = Cluster::start_with_proxies("cluster.election_timeout = 10000\n", |_| {});
+    cluster.is_whole();
+    let mut observer = Wire::open(cluster.node(0));
+    observer.call(queue_declare("auto").with(|m| (m.durable, m.auto_delete) = (true, true)));
+    eventually("node 0 leads the queue", || {
+        cluster.node(0).ctl(&["transfer_leadership", "auto", "a"]).status.success()
+    });
+    let mut client = Wire::open(cluster.node(2));
+    client.call(consume("auto", "auto"));
+    client.publish("", "auto", "kept").delivery();
+    links.delay((2, 0), Duration::from_millis(400));
+    std::thread::scope(|scope| {
+        scope.spawn(|| cluster.node(2).ctl_ok(&["drain"]));
+        client.connection_close();
+        drop(client);
+    });
+    assert_eq!(observer.call(queue_declare("auto").with(|m| m.passive = true)).consumer_count, 0);
+    cluster.node(2).ctl_ok(&["revive"]);
+    observer.has_ready("auto", 1);
 }
 
 #[test]

@@ -515,14 +515,8 @@ async fn maintenance(app: &App, admin: &mut Admin, request: &Request) -> Result<
     let refuse = |text: &str| Err(Refusal { kind: "refused", text: text.to_owned() });
     let node_is_there = |name: &str| admin.nodes().iter().any(|node| node["name"] == name && node["running"] == true);
     match request.command.as_str() {
-        "drain" => {
-            app.set_listening(false);
-            admin.drain().await;
-        }
-        "revive" => {
-            admin.revive();
-            app.set_listening(true);
-        }
+        "drain" => admin.drain(|| app.set_listening(false)).await,
+        "revive" => admin.revive(|| app.set_listening(true)).await,
         "suspend_listeners" => app.set_listening(false),
         "resume_listeners" => app.set_listening(true),
         "metadata_store_status" | "coordinator_status" => {

@@ -22,14 +22,14 @@ struct ShardTask {
     replica: Option<Replica>,
     /// The deadline for which the task is sleeping. A turn on the log thread wakes the task if it needs an earlier one.
     wakes_at_ms: Option<u64>,
-    /// The response to [`ClientInput::AwaitDetachments`], while a detachment is pending.
-    detached: Option<oneshot::Sender<()>>,
+    /// The responses to [`ClientInput::AwaitDetachments`], while a detachment is pending.
+    detached: Vec<oneshot::Sender<()>>,
 }
 
 impl ShardTask {
     fn new(context: Arc<ShardContext>, slot: ShardSlot) -> Self {
         let clients = Clients::new(slot, context.peers().incarnation());
-        Self { context, slot, clients, replica: None, wakes_at_ms: None, detached: None }
+        Self { context, slot, clients, replica: None, wakes_at_ms: None, detached: Vec::new() }
     }
 
     fn turn(&mut self, inputs: Vec<ShardInput>) {
@@ -100,7 +100,10 @@ impl ShardTask {
             ClientInput::Register(handle) => connections.register(handle),
             ClientInput::Unregister(connection) => self.unregister(connection),
             ClientInput::Limit(consumer, share) => forwarder.limit(consumer, share, connections),
-            ClientInput::AwaitDetachments(done) => self.detached = Some(done),
+            ClientInput::AwaitDetachments(done) => {
+                self.detached.retain(|it| !it.is_closed());
+                self.detached.push(done);
+            }
         }
     }
 
@@ -135,8 +138,8 @@ impl ShardTask {
             Some(replica) => replica.end_turn(clients),
             None => clients.connections.flush_local(),
         }
-        if let Some(done) = self.detached.take_if(|_| !clients.forwarder.has_pending_detach()) {
-            let _ = done.send(());
+        if !self.detached.is_empty() && !clients.forwarder.has_pending_detach() {
+            self.detached.drain(..).for_each(|done| _ = done.send(()));
         }
         self.deliver_unclaimed();
     }
