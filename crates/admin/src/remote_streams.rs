@@ -3,6 +3,8 @@
 //! A node that does not lead the stream's shard sends the read to the leader, and then to the other replicas. Its own replica comes last.
 //! The leader reads its own replica first, and asks the others if that read fails, for example because its disk is full.
 //! Every replica passes a read barrier before it reads. A leader with a lease usually needs no log entry for that.
+//!
+//! An export on a follower first asks only for the offsets of its range, and reads its own replica if that has them (`stream_pages.rs`).
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -11,11 +11,12 @@ use base64::engine::general_purpose::STANDARD;
 use queue::Message;
 use runtime::background;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use shards::convert::{OFFSET, take};
 use shards::split_envelope;
 use stream::{Batch, ChunkRef, Entries, Entry, ReadError, Reader, Stream};
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 use topology::{QueueKind, QueueRecord, values};
 
 use crate::queues::no_queue;
@@ -30,6 +31,9 @@ const MAX_PAGE_BYTES: usize = 4 * 1024 * 1024;
 const MAX_PAGE_MESSAGES: usize = 10_000;
 /// How long one page waits for the repair of corrupt chunks. The node that has asked for the page waits five seconds in total.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a follower tries to read a page from its own replica. It covers one round trip and one read. A longer wait indicates an
+/// unresponsive leader or a slow disk.
+const FOLLOWER_READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// Names of what batches can be compressed with, by their numbers in the stream protocol.
 const COMPRESSIONS: [&str; 8] = ["none", "gzip", "snappy", "lz4", "zstd", "user", "user", "user"];
 
@@ -95,8 +99,11 @@ impl Admin {
         }
         let local_read = self.local_stream_page(&record, stretch);
         let page = if !is_local {
-            self.read_current(&record, StreamQuery::Export(stretch), |it| serde_json::from_value(it).ok(), local_read)
-                .await
+            if let Ok(Some(page)) = timeout(FOLLOWER_READ_TIMEOUT, self.follower_page(&record, stretch)).await {
+                Ok(page)
+            } else {
+                self.read_current(&record, StreamQuery::Export(stretch), decode_page, local_read).await
+            }
         } else if self.node.shards().table().is_stored_locally(record.location) {
             local_read.await
         } else {
@@ -106,6 +113,28 @@ impl Admin {
         let page = page.map_err(|error| self.find_queue(vhost, name).err().unwrap_or(error))?;
         self.audit("stream.export", vhost, &record.name).with("messages", page.messages.len()).succeeded();
         Ok(page)
+    }
+
+    /// Reads a page from this node's replica, if the node is a follower and has written the whole range.
+    ///
+    /// A current replica resolves the range to offsets. Unlike a read barrier on a follower, that usually needs no log entry. It
+    /// therefore works with a full log, and a lagging node detects its lag without a timeout.
+    async fn follower_page(&self, record: &QueueRecord, stretch: Stretch) -> Option<StreamPage> {
+        let shards = self.node.shards();
+        let leader = self.node.groups().leader(record.location.shard()?)?;
+        if leader == self.node.peers().me() || shards.is_remote_stream(record) {
+            return None;
+        }
+        let query = StreamQuery::Export(Stretch { count: Some(0), ..stretch });
+        let range = self.ask_replica(record, query, decode_page).await.ok()?;
+        let (first, last) = (range.first?, range.last?);
+        if shards.is_remote_stream(record) || shards.stream(record).status().next_offset <= last {
+            return None;
+        }
+        let resolved = Stretch { from: OffsetSpec::Offset(first), to: Some(StretchEnd::Offset(last)), ..stretch };
+        let page = self.local_stream_page(record, resolved).await.ok()?;
+        // Retention may have deleted the start of the range here, or the replica may have closed.
+        (page.first == range.first && page.last == range.last && !shards.is_remote_stream(record)).then_some(page)
     }
 
     pub(crate) async fn local_stream_page(
@@ -133,6 +162,10 @@ impl Admin {
         let next = next.or((end < page.range_end && left > 0).then_some(end));
         Ok(StreamPage { messages, first: Some(first), next, last: page.range_end.checked_sub(1) })
     }
+}
+
+fn decode_page(response: Value) -> Option<StreamPage> {
+    serde_json::from_value(response).ok()
 }
 
 fn unreadable(cause: impl Display) -> AdminError {

@@ -7,6 +7,7 @@ use super::member::NAMES;
 use crate::cluster::free_port;
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, Weak};
 use std::thread;
 use std::time::Duration;
@@ -34,6 +35,8 @@ struct Shared {
     bytes_per_second: OnceLock<u32>,
     /// The direction whose bytes are delayed, and the minimum delay.
     delay: OnceLock<(Direction, Duration)>,
+    /// The bytes that the nodes have sent, in all directions.
+    sent_bytes: AtomicUsize,
     stopped: OnceLock<()>,
 }
 
@@ -94,6 +97,11 @@ impl Proxies {
     /// Delays the bytes of one direction from now on, by `delay` at least. Bytes that arrive during a delay wait up to twice as long.
     pub fn delay(&self, direction: Direction, delay: Duration) {
         self.shared.delay.set((direction, delay)).expect("one direction is delayed");
+    }
+
+    /// The bytes that the nodes have sent to each other so far.
+    pub fn sent_bytes(&self) -> usize {
+        self.shared.sent_bytes.load(Ordering::Relaxed)
     }
 
     /// Closes the connection between two nodes at both ends, and blocks both directions.
@@ -175,6 +183,7 @@ impl Shared {
         let mut buffer = vec![0; READ_BYTES];
         loop {
             let read = source.read(&mut buffer).unwrap_or(0);
+            self.sent_bytes.fetch_add(read, Ordering::Relaxed);
             if let Some(&(_, delay)) = self.delay.get().filter(|(delayed, _)| *delayed == direction) {
                 thread::sleep(delay);
             }

@@ -143,6 +143,29 @@ fn a_lagging_follower_returns_current_data_to_operators_and_during_a_disk_alarm(
 }
 
 #[test]
+fn a_current_follower_exports_its_own_replica() {
+    const MESSAGE_BYTES: usize = 500_000;
+    let (cluster, links) = Cluster::start_with_proxies(WITH_STREAMS, |_| {});
+    cluster.is_whole();
+    let mut client = StreamClient::open(cluster.node(0));
+    client.create("s");
+    client.publisher(1, "", "s");
+    // The export has two pages.
+    (1..=10).for_each(|number| client.publish(1, &[(number, &"m".repeat(MESSAGE_BYTES))]));
+    for node in cluster.nodes() {
+        eventually("the replica has the last message", || {
+            !node.ctl(&["export_stream", "s", "--local", "--from", "9"]).stdout.is_empty()
+        });
+    }
+    let before = links.sent_bytes();
+    for node in cluster.nodes() {
+        assert_eq!(node.ctl_ok(&["export_stream", "s"]).lines().count(), 10);
+    }
+    let sent = links.sent_bytes() - before;
+    assert!(sent < 10 * MESSAGE_BYTES, "the nodes sent {sent} bytes");
+}
+
+#[test]
 fn without_a_majority_only_a_local_export_succeeds_and_it_warns() {
     let mut cluster = Cluster::start_with(WITH_STREAMS);
     let mut client = StreamClient::open(cluster.node(0));
