@@ -7,9 +7,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use cluster::{GroupView, Node, ProposeError, Proposed};
 use inboxes::Payload;
-use storage::{Admission, GroupId, Index};
+use storage::{GroupId, Index};
 
 use super::Groups;
+use super::log_catch_up::compaction_index;
 use super::turns::Handler;
 
 /// One Raft group. Its events arrive in the mailbox of its state machine.
@@ -71,12 +72,9 @@ impl GroupHandle {
     /// Lets the log drop the entries up to this index, which a stored snapshot covers.
     pub fn compact(&self, up_to: Index) {
         // The log requests compaction again for as long as it is too large.
-        if self.groups.catch_up_limit.is_delaying(self.id, self.groups.peers.now())
-            && self.groups.log.admission() != Admission::CriticalOnly
-        {
-            return;
-        }
-        if self.groups.log.must_free_dead_space() {
+        let must_free_space = self.groups.log.must_free_dead_space();
+        let up_to = compaction_index(up_to, self.groups.delayed_follower_index(self.id), must_free_space);
+        if must_free_space {
             self.groups.with_node(|node, _| node.abandon_outdated_snapshot(self.id, up_to));
         }
         self.groups.with_node(|node, now| node.compact(self.id, up_to, now));

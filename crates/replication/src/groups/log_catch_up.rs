@@ -1,8 +1,8 @@
 //! Reads old log entries for followers that are behind, at a limited rate.
 //!
 //! The limit applies on top of the rate at which the group's log grows, so a follower catches up under any load. It does not
-//! apply while commits depend on the follower. A group is not compacted while the limit delays its reads, because its follower
-//! would then need a snapshot. A standby gets no such protection.
+//! apply while commits depend on the follower. While the limit delays a group's reads, compaction keeps the entries that a follower
+//! lacks, because it would otherwise need a snapshot. That does not apply to a standby, or while this node is short of disk space.
 //!
 //! Reads also wait for a congested connection. Its outbox would drop an append, and the follower would reject all entries behind that one.
 
@@ -79,7 +79,7 @@ impl CatchUpLimit {
     }
 
     /// Whether the limit is slowing a follower of the group. Such a follower gains on its leader, so this state ends.
-    pub(super) fn is_delaying(&self, group: GroupId, now: Duration) -> bool {
+    fn is_delaying(&self, group: GroupId, now: Duration) -> bool {
         now < self.times.lock().delayed_until[group.0 as usize]
     }
 
@@ -88,7 +88,28 @@ impl CatchUpLimit {
     }
 }
 
+/// The index up to which a group is compacted.
+///
+/// A delayed follower gains on its leader, so the entries that it lacks take less and less space. Its catch-up therefore does not
+/// cause the shortage that would make it restart from a snapshot.
+pub(super) fn compaction_index(requested: Index, delayed_follower: Option<Index>, must_free_space: bool) -> Index {
+    match delayed_follower {
+        Some(matched) if !must_free_space => requested.min(matched),
+        _ => requested,
+    }
+}
+
 impl Groups {
+    /// The matched index of the slowest connected follower, if the limit is delaying the group's reads. Standbys do not count.
+    pub(super) fn delayed_follower_index(&self, group: GroupId) -> Option<Index> {
+        if !self.catch_up_limit.is_delaying(group, self.peers.now()) {
+            return None;
+        }
+        let (view, connected) = (self.view(group)?, self.peers.connected());
+        let is_protected = |member: &MemberId| connected.contains(member) && !self.peers.is_standby(*member);
+        view.matched.iter().filter(|(member, _)| is_protected(member)).map(|(_, matched)| *matched).min()
+    }
+
     /// Limits the bytes per second of old log entries that this node sends. 0 means unlimited.
     pub fn limit_log_catch_up(&self, bytes_per_second: u64) {
         self.catch_up_limit.bytes_per_second.store(bytes_per_second, Ordering::Relaxed);
@@ -158,6 +179,14 @@ impl Groups {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn compaction_keeps_only_what_a_delayed_follower_lacks_unless_space_is_short() {
+        assert_eq!(compaction_index(Index(90), Some(Index(40)), false), Index(40));
+        assert_eq!(compaction_index(Index(90), Some(Index(95)), false), Index(90));
+        assert_eq!(compaction_index(Index(90), Some(Index(40)), true), Index(90));
+        assert_eq!(compaction_index(Index(90), None, false), Index(90));
+    }
 
     #[test]
     fn only_growth_during_the_catch_up_is_exempt_from_the_limit() {
