@@ -86,6 +86,21 @@ fn a_stalled_backup_keeps_messages_that_are_consumed_meanwhile() {
 }
 
 #[test]
+fn the_disk_alarm_cancels_a_stalled_backup() {
+    let (node, _) = node_with("", 400);
+    let mut backup = command("backup", &node.data_dir(), Path::new("-"), &["--quiet"])
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("it runs");
+    let (mut pipe, mut bytes) = (backup.stdout.take().expect("a pipe"), vec![0; 100_000]);
+    pipe.read_exact(&mut bytes).expect("the backup has started");
+    node.ctl_ok(&["set_disk_free_limit", "1PB"]);
+    assert_reported(&node, "cancelled the backup to free its log files");
+    pipe.read_to_end(&mut bytes).expect("readable");
+    assert_eq!(backup.wait().expect("it exits").code(), Some(1));
+}
+
+#[test]
 fn a_backup_fails_if_its_node_is_killed() {
     let (mut node, path) = node_with("", 400);
     let mut backup =

@@ -7,12 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{bail, ensure};
 use backup::definitions::items;
 use backup::{Manifest, QueueEntry, QueueKind};
 use cluster::MemberId;
 use node::Node;
 use runtime::clock;
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 use topology::{QueueRecord, ShardId};
 
@@ -180,7 +181,20 @@ impl Admin {
         manifest.created_ms = clock::now_ms();
         let socket = connection.socket()?;
         let remote = remote.into_iter().map(|participant| participant.into_blocking(&records)).collect();
-        on_thread(move || copy::send(&node, &socket, manifest, own, remote))?.await
+        // A backup that starts during a disk alarm is not cancelled, so that a full node can be backed up.
+        let had_disk_space = copy::has_disk_space(&node);
+        let (copying, copied) = oneshot::channel();
+        let sent = on_thread(move || copy::send(&node, &socket, manifest, own, remote, copying))?;
+        tokio::select! {
+            biased;
+            _ = copied => {}
+            () = copy::await_disk_shortage(&self.node), if had_disk_space => {
+                // The thread cannot check the alarm while it is blocked on the socket.
+                connection.shut_down();
+                bail!(copy::OUT_OF_SPACE);
+            }
+        }
+        sent.await
     }
 }
 

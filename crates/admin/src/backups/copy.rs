@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::io::{self, BufWriter};
 use std::ops::ControlFlow;
 use std::os::unix::net::UnixStream;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use backup::block::{Builder, Message};
@@ -17,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use shards::PinnedFiles;
 use storage::{GroupId, StorageError};
 use stream::StreamCopy;
+use tokio::sync::oneshot;
 
 use super::participant::FinishedCapture;
 use super::remote::RemoteFrames;
@@ -24,6 +26,8 @@ use super::{LastBackup, status};
 
 /// The most memory for the unfinished blocks of all queues.
 const MAX_PENDING_BYTES: usize = 32 << 20;
+/// How often the disk alarm is checked for a blocked copy. A copy that is not blocked has this long to report the alarm to the command.
+const ALARM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const OUT_OF_SPACE: &str = "the node ran out of disk space, and cancelled the backup to free its log files";
 
 /// Where the messages of a manifest entry are.
@@ -45,6 +49,17 @@ pub(super) struct Output<'a> {
 
 pub(super) fn has_disk_space(node: &Node) -> bool {
     !node.store().is_full() && !node.alarms().local().contains(&("disk", true))
+}
+
+/// Returns when the node lacks disk space at two consecutive checks.
+pub(super) async fn await_disk_shortage(node: &Node) {
+    loop {
+        let was_short = !has_disk_space(node);
+        tokio::time::sleep(ALARM_CHECK_INTERVAL).await;
+        if was_short && !has_disk_space(node) {
+            return;
+        }
+    }
 }
 
 impl<'a> Output<'a> {
@@ -144,13 +159,14 @@ impl Part {
     pub(super) const IN_ORDER: [Self; 2] = [Self::Queues, Self::Streams];
 }
 
-/// Serves the backup command.
+/// Serves the backup command. Drops `copying` when it has released the captured files.
 pub(super) fn send(
     node: &Node,
     socket: &UnixStream,
     mut manifest: Manifest,
     own: FinishedCapture,
     mut remote: Vec<RemoteFrames>,
+    copying: oneshot::Sender<()>,
 ) -> anyhow::Result<()> {
     backup::lower_priority();
     let failed = "the backup command has failed";
@@ -170,7 +186,9 @@ pub(super) fn send(
     for entry in &mut manifest.queues {
         entry.copied_from = copied_from.get(&entry.id).copied().unwrap_or(0);
     }
-    let missing = match send_frames(node, socket, &mut requests, &manifest, own, remote) {
+    let sent = send_frames(node, socket, &mut requests, &manifest, own, remote);
+    drop(copying);
+    let missing = match sent {
         Ok(missing) => missing,
         Err(error) => {
             // A failed write is only a consequence if the command has reported an error or exited.

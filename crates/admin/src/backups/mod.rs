@@ -88,11 +88,16 @@ impl Connection {
         let (socket, header) = (self.socket()?, Header::new(kind, Span::default(), &payload)?);
         on_thread(move || Ok(Writer::new(socket).write(&header, &payload)?))?.await
     }
+
+    /// Makes the reads and writes of all threads fail, including those that are blocked.
+    fn shut_down(&self) {
+        let _ = self.0.shutdown(Shutdown::Both);
+    }
 }
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        let _ = self.0.shutdown(Shutdown::Both);
+        self.shut_down();
     }
 }
 
