@@ -2,10 +2,30 @@
 
 use std::io;
 use std::ops::ControlFlow;
+use std::time::Duration;
 
 use crate::reader::first_time;
 use crate::segment::{self, FIRST_CHUNK, LastChunk, Segment};
-use crate::stream::{Settings, Stream};
+use crate::stream::{Settings, Stream, View};
+
+impl LastChunk {
+    fn is_expired(self, now_ms: u64, max_age_ms: u64) -> bool {
+        u64::try_from(self.timestamp_ms).unwrap_or(0) < now_ms.saturating_sub(max_age_ms)
+    }
+}
+
+impl View {
+    /// Whether the oldest segment has exceeded the maximum age and blocks the deletion of a later, expired segment. Its own timestamp
+    /// is ignored, because the clock may have been ahead when it was written.
+    ///
+    /// The later timestamp alone proves nothing, because the clock may have been behind instead. The monotonic clock must confirm the age.
+    fn oldest_blocks_expiry(&self, now_ms: u64) -> bool {
+        let (Some(max_age_ms), Some(next)) = (self.settings.max_age_ms, self.segments.get(1)) else { return false };
+        let mut later = self.segments.iter().skip(1).filter_map(|segment| segment.last_chunk);
+        next.known_since.elapsed() > Duration::from_millis(max_age_ms)
+            && later.any(|last| last.is_expired(now_ms, max_age_ms))
+    }
+}
 
 impl Stream {
     /// Deletes the segments that exceed the limits, and returns their number. Reads the disk and removes files.
@@ -34,6 +54,9 @@ impl Stream {
             if !view.may_shrink() {
                 return Ok(None);
             }
+            if view.oldest_blocks_expiry(now_ms) {
+                return Ok(view.segments.front().cloned());
+            }
             let ends = view.segments.iter().skip(1).map(Segment::first_offset).chain([view.next_offset]);
             let counted = view.segments.iter().zip(ends).filter(|(_, end)| *end <= end_offset);
             let bytes: u64 = counted.map(|(segment, _)| segment.bytes).sum();
@@ -53,8 +76,7 @@ impl Stream {
         let regular_bytes = segment_bytes.saturating_add(oldest.bytes.saturating_sub(last.position));
         let rest_suffices = |max_bytes| bytes.saturating_sub(oldest.bytes).saturating_add(regular_bytes) > max_bytes;
         let is_too_much = exceeded_bytes.is_some_and(|max_bytes| !is_oversized || rest_suffices(max_bytes));
-        let written_ms = u64::try_from(last.timestamp_ms).unwrap_or(0);
-        let is_too_old = max_age_ms.is_some_and(|max_age_ms| written_ms < now_ms.saturating_sub(max_age_ms));
+        let is_too_old = max_age_ms.is_some_and(|max_age_ms| last.is_expired(now_ms, max_age_ms));
         Ok((is_too_much || is_too_old).then_some(oldest))
     }
 

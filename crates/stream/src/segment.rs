@@ -2,6 +2,7 @@
 
 use std::io;
 use std::ops::{ControlFlow, Range};
+use std::time::Instant;
 
 use storage::{File, TolerantReader};
 
@@ -29,6 +30,8 @@ pub(crate) struct Segment {
     pub(crate) last_chunk: Option<LastChunk>,
     /// Chunks are missing at its end. Nothing is appended, so a repair can restore them.
     pub(crate) is_sealed: bool,
+    /// When this process created or found the segment. The messages of all earlier segments were published before that.
+    pub(crate) known_since: Instant,
 }
 
 /// Where and when the last chunk of a segment was written.
@@ -40,7 +43,7 @@ pub(crate) struct LastChunk {
 
 impl Segment {
     pub(crate) fn new(name: Name, bytes: u64) -> Self {
-        Self { name, bytes: bytes.max(FIRST_CHUNK), last_chunk: None, is_sealed: false }
+        Self { name, bytes: bytes.max(FIRST_CHUNK), last_chunk: None, is_sealed: false, known_since: Instant::now() }
     }
 
     pub(crate) fn first_offset(&self) -> u64 {

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
+use std::time::Instant;
 
 use bytes::Bytes;
 use storage::{FileSystem, SimFault, SimFs, SimRng};
@@ -178,6 +179,36 @@ fn the_oldest_segments_go_when_there_is_too_much_or_they_are_too_old() {
     assert_eq!(stream.retain_as_of(1039, u64::MAX).expect("nothing is wrong"), 0);
     assert!(stream.retain_as_of(5000, u64::MAX).expect("nothing is wrong") > 0);
     assert_eq!(stream.status().segments, 1, "the last one stays");
+}
+
+#[test]
+fn future_timestamps_do_not_suspend_retention_by_age() {
+    let streams = open(&SimFs::new(1));
+    let stream = streams.of(7);
+    stream.configure(Settings { max_age_ms: Some(1), ..small_segments() });
+    (0..20).for_each(|_| append(&stream, 3, 1_000_000_000));
+    (0..20).for_each(|_| append(&stream, 3, 1000));
+    let written = Instant::now();
+    while written.elapsed().as_millis() < 2 {
+        std::thread::yield_now();
+    }
+    assert_eq!(stream.retain_as_of(1001, u64::MAX).expect("the disk works"), 0, "nothing had expired at that time");
+    assert!(stream.retain_as_of(1002, u64::MAX).expect("the disk works") > 0);
+    assert_eq!(stream.status().segments, 1);
+}
+
+#[test]
+fn timestamps_of_a_clock_that_was_behind_do_not_expire_earlier_segments() {
+    const DAY_MS: u64 = 86_400_000;
+    let streams = open(&SimFs::new(1));
+    let stream = streams.of(7);
+    stream.configure(Settings { max_age_ms: Some(DAY_MS), ..small_segments() });
+    (0..20).for_each(|_| append(&stream, 3, (365 * DAY_MS).cast_signed()));
+    (0..20).for_each(|_| append(&stream, 3, 1000));
+    // The clock is still behind, then partly corrected, and then correct.
+    for now_ms in [1000, 100 * DAY_MS, 365 * DAY_MS] {
+        assert_eq!(stream.retain_as_of(now_ms, u64::MAX).expect("the disk works"), 0, "at {now_ms}");
+    }
 }
 
 #[test]
