@@ -198,14 +198,17 @@ fn a_queue_with_a_ttl_confirms_and_delivers_although_all_leases_of_its_leader_ar
     const LEASE: Duration = Duration::from_millis(334);
     let (cluster, links) = Cluster::start_with_proxies("cluster.election_timeout = 1000\n", |_| {});
     let Roles { owner, far, near } = Roles::of(&cluster);
-    set_policy(cluster.node(near), r#"{"message-ttl":3600000}"#);
-    declare_on(cluster.node(owner), "orders");
-    let mut c = confirming(cluster.node(near));
+    cluster.node(near).ctl_ok(&["set_policy", "orders", "^orders", r#"{"message-ttl":3600000}"#]);
+    // A non-durable queue cannot move to a leader with valid leases.
+    declare_on(cluster.node(owner), "orders").call(queue_declare("orders-transient"));
+    let mut c = Wire::open(cluster.node(near));
     links.delay((far, owner), LEASE);
     // This change completes when it has reached the owner or the owner's lease has expired. No earlier lease is valid after that.
     c.call(queue_declare("later"));
-    fill(&mut c, "orders", 10);
-    assert_eq!(c.take_text("orders").as_deref(), Some("order"));
+    for queue in ["orders", "orders-transient"] {
+        fill(&mut confirming(cluster.node(near)), queue, 10);
+        assert_eq!(c.take_text(queue).as_deref(), Some("order"));
+    }
 }
 
 #[test]
@@ -216,9 +219,6 @@ fn a_follower_with_a_longer_election_timeout_routes_by_a_binding_that_it_missed(
     cluster.configure(follower, "cluster.election_timeout = 4500");
     cluster.start_one(follower);
     cluster.is_whole();
-    eventually("the different values are reported", || {
-        cluster.node(leader).ctl_ok(&["problems"]).contains("different values of cluster.election_timeout")
-    });
     let mut c = declare_on(cluster.node(leader), "orders");
     let mut publisher = confirming(cluster.node(follower));
     // The follower obtains a lease for this unroutable message.
@@ -231,6 +231,9 @@ fn a_follower_with_a_longer_election_timeout_routes_by_a_binding_that_it_missed(
     links.unblock(&partition);
     publisher.all_confirmed(2..=2);
     assert_eq!(c.take_text("orders").as_deref(), Some("routed"));
+    eventually("the different values are reported", || {
+        cluster.node(leader).ctl_ok(&["problems"]).contains("different values of cluster.election_timeout")
+    });
 }
 
 #[test]
