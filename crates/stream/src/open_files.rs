@@ -1,9 +1,10 @@
-//! Limits the file descriptors of streams.
+//! Limits the file descriptors of streams, and the disk space that open files keep allocated.
 //!
 //! A written file stays open until it is synced, which normally happens before a snapshot. A shard stores no snapshot while one of its
 //! streams waits for a descriptor, so that wait must not depend on a snapshot.
 
 use std::io;
+use std::time::{Duration, Instant};
 
 use crate::stream::Stream;
 use crate::streams::Streams;
@@ -30,6 +31,20 @@ impl Streams {
             }
         }
         Ok(())
+    }
+
+    /// Closes the deleted segments of readers that have been idle for `idle_timeout`. Call it periodically. Those readers continue with
+    /// the oldest chunk.
+    ///
+    /// A deletion does not close them itself. If a segment exceeds the size limit, retention deletes it as soon as it is full, and even a
+    /// reader near the end of the stream would lose messages.
+    pub fn close_deleted_segments(&self, now: Instant, idle_timeout: Duration) {
+        for stream in self.all() {
+            let view = stream.view.lock();
+            let deleted: Vec<_> = view.reader_files().filter(|file| !view.has(file.name)).collect();
+            drop(view);
+            deleted.iter().for_each(|file| file.close_if_idle(now, idle_timeout));
+        }
     }
 }
 

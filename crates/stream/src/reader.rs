@@ -46,7 +46,7 @@ pub enum OffsetSpec {
     Timestamp(i64),
 }
 
-/// A chunk. It can be read for as long as this is there, whatever becomes of the stream.
+/// A chunk. It keeps its file open, so it stays readable after a deletion. See [`ChunkRef::is_file_deleted`] before storing one.
 #[derive(Clone)]
 pub struct ChunkRef {
     header: Header,
@@ -83,6 +83,12 @@ impl ChunkRef {
     #[must_use]
     pub fn file(&self) -> Option<BorrowedFd<'_>> {
         self.file.descriptor()
+    }
+
+    /// Whether the file was deleted or replaced. Its disk space stays allocated until this value is dropped.
+    #[must_use]
+    pub fn is_file_deleted(&self) -> bool {
+        self.file().is_some_and(|file| rustix::fs::fstat(file).is_ok_and(|stat| stat.st_nlink == 0))
     }
 
     /// Where the data begins in its file.
@@ -126,21 +132,37 @@ pub struct Reader {
     awaits_repair: bool,
 }
 
-/// The segment file that a reader has open. A repair of the segment or the deletion of the stream closes it, because an idle reader
+/// The segment file that a reader has open. Other tasks close it after the segment was replaced or deleted, because an idle reader
 /// would keep its space allocated.
 pub(crate) struct ReaderFile {
     pub(crate) name: Name,
-    file: Mutex<Option<Arc<TolerantReader>>>,
+    open: Mutex<Option<OpenFile>>,
+}
+
+struct OpenFile {
+    file: Arc<TolerantReader>,
+    /// The time of the first idle check after the last read. A read only clears it, and therefore needs no clock.
+    idle_since: Option<Instant>,
 }
 
 impl ReaderFile {
     fn get(&self) -> Option<Arc<TolerantReader>> {
-        self.file.lock().clone()
+        let mut guard = self.open.lock();
+        let open = guard.as_mut()?;
+        open.idle_since = None;
+        Some(Arc::clone(&open.file))
+    }
+
+    /// Closes the file if no read has occurred since a call that is at least `timeout` old.
+    pub(crate) fn close_if_idle(&self, now: Instant, timeout: Duration) {
+        let is_idle = |open: &mut OpenFile| now.duration_since(*open.idle_since.get_or_insert(now)) >= timeout;
+        let file = self.open.lock().take_if(is_idle);
+        drop(file);
     }
 
     pub(crate) fn close(&self) {
         // Closing a large deleted file is slow, so the lock is released first.
-        let file = self.file.lock().take();
+        let file = self.open.lock().take();
         drop(file);
     }
 }
@@ -423,8 +445,8 @@ impl Reader {
             };
             self.ahead = (0, Bytes::new());
             let is_at_end = position >= segment.bytes;
-            let file = Mutex::new(Some(Arc::new(file)));
-            let file = Arc::new(ReaderFile { name: segment.name, file });
+            let open = Mutex::new(Some(OpenFile { file: Arc::new(file), idle_since: None }));
+            let file = Arc::new(ReaderFile { name: segment.name, open });
             let mut view = self.stream.view.lock();
             if view.replacements != replacements {
                 continue;
@@ -613,7 +635,7 @@ mod tests {
     use storage::SimFs;
 
     use super::*;
-    use crate::{ChunkBuilder, State, Streams};
+    use crate::{ChunkBuilder, Settings, State, Streams};
 
     fn append(stream: &Stream) {
         let mut chunk = ChunkBuilder::default();
@@ -654,5 +676,30 @@ mod tests {
         let (streams, _reader, files) = stream_in_use();
         streams.install(7, &[], State { generation: 1, ..State::default() }).unwrap();
         assert_eq!(open_count(&files[..1]), 0);
+    }
+
+    #[test]
+    fn a_deleted_segment_is_closed_when_its_reader_is_idle() {
+        const TIMEOUT: Duration = Duration::from_secs(60);
+        let deletions: [fn(&Stream); 2] =
+            [|stream| assert_eq!(stream.retain_as_of(0, u64::MAX).unwrap(), 1), |stream| stream.expire_before(3)];
+        for delete in deletions {
+            let (streams, mut reader, files) = stream_in_use();
+            let (stream, start) = (streams.of(7), Instant::now());
+            stream.configure(Settings { segment_bytes: 1, max_bytes: Some(1), ..Settings::default() });
+            append(&stream);
+            streams.close_deleted_segments(start, Duration::ZERO);
+            delete(&stream);
+            assert_eq!(open_count(&files), 1, "the segment still existed at the check");
+
+            streams.close_deleted_segments(start, TIMEOUT);
+            assert_eq!(reader.next_chunk().unwrap().unwrap().header.first_offset, 1);
+            streams.close_deleted_segments(start + TIMEOUT, TIMEOUT);
+            assert_eq!(open_count(&files), 1, "a read restarts the timeout");
+
+            streams.close_deleted_segments(start + 2 * TIMEOUT, TIMEOUT);
+            assert_eq!(open_count(&files), 0);
+            assert_eq!(offsets(&mut reader), [3]);
+        }
     }
 }

@@ -190,7 +190,7 @@ impl View {
     }
 
     pub(crate) fn has(&self, name: Name) -> bool {
-        self.segments.iter().any(|known| known.name == name)
+        self.segments.binary_search_by_key(&name, |known| known.name).is_ok()
     }
 
     pub(crate) fn add_waiting(&mut self, waker: &Arc<Waker>) {

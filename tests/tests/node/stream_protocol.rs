@@ -9,7 +9,7 @@ use stream_protocol::request::{Call, OffsetSpec, Request};
 use warrenmq_tests::http::WITH_API;
 use warrenmq_tests::stream::{StreamClient, WITH_STREAMS};
 use warrenmq_tests::stream_client::Message;
-use warrenmq_tests::{Http, Node, PATIENCE};
+use warrenmq_tests::{Http, Node, PATIENCE, eventually};
 
 fn node() -> Node {
     Node::start_with(WITH_STREAMS)
@@ -330,4 +330,30 @@ fn operators_see_publishers_and_consumers() {
     let copies = node.ctl_ok(&["stream_status", "s", "--formatter", "json"]);
     let copies: serde_json::Value = serde_json::from_str(&copies).expect("JSON");
     assert_eq!((&copies[0]["role"], &copies[0]["committed_offset"]), (&"writer".into(), &1.into()));
+}
+
+/// The number of the node's file descriptors that refer to deleted segments.
+fn open_deleted_segments(node: &Node) -> usize {
+    let descriptors = std::fs::read_dir(format!("/proc/{}/fd", node.pid())).expect("the node runs");
+    let targets = descriptors.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok());
+    targets.filter(|target| target.to_string_lossy().ends_with(".segment (deleted)")).count()
+}
+
+#[test]
+fn a_disk_alarm_closes_the_deleted_segment_of_a_consumer_without_credit() {
+    let node = node();
+    let mut client = StreamClient::open(&node);
+    let limits = [("max-length-bytes", "1000"), ("stream-max-segment-size-bytes", "1000")];
+    assert_eq!(client.0.create("s", &limits).expect("an answer").code, Ok(Code::Ok));
+    client.publisher(1, "", "s");
+    client.publish(1, &[(0, "first")]);
+    client.subscribe(0, "s", OffsetSpec::First, 1, &[]);
+    assert_eq!(offsets(client.messages(1)), [0]);
+    client.publish(1, &[(1, &"x".repeat(2000))]);
+    client.publish(1, &[(2, "in the second segment")]);
+    eventually("retention deletes the consumer's segment", || open_deleted_segments(&node) > 0);
+    node.ctl_ok(&["set_disk_free_limit", "1000000GB"]);
+    eventually("the segment is closed", || open_deleted_segments(&node) == 0);
+    client.credit(0, 1);
+    assert_eq!(offsets(client.messages(1)), [2]);
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use runtime::clock;
 use stream::{Settings, Stream};
@@ -12,6 +12,8 @@ use crate::lease_check::LeaseCheck;
 
 /// How often retention is applied. A new segment also triggers it.
 const RETENTION_INTERVAL: Duration = Duration::from_secs(1);
+/// How long an idle reader may keep a deleted segment open. It exceeds the usual pauses of a consumer that still makes progress.
+const READER_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A cluster time, and where the streams with limits ended at that time.
 #[derive(Debug, Default)]
@@ -53,6 +55,9 @@ pub async fn keep_streams(context: Arc<ShardContext>) {
                     }
                 }
             }
+            // A full disk blocks all publishers, so active readers lose their deleted segments too.
+            let idle_timeout = if context.body_cache().is_disk_short() { Duration::ZERO } else { READER_IDLE_TIMEOUT };
+            context.store().streams().close_deleted_segments(Instant::now(), idle_timeout);
             if let Err(error) = context.store().streams().close_excess_files() {
                 context.failure().give_up(&format!("cannot write stream messages to disk: {error}"));
                 return;
