@@ -53,8 +53,8 @@ struct FilePart {
 /// What waits, in the order in which it goes out.
 #[derive(Debug, Default)]
 pub(crate) struct Output {
-    /// Each outbox goes out before the file beside it, and both before the last outbox.
-    parts: VecDeque<(Outbox, FilePart)>,
+    /// Each outbox goes out before the file beside it, and both before the last outbox. `None`: the file's data was moved to the outbox.
+    parts: VecDeque<(Outbox, Option<FilePart>)>,
     last: Outbox,
     /// Bytes of all parts.
     part_bytes: usize,
@@ -78,9 +78,28 @@ impl Output {
                 let before = std::mem::take(&mut self.last);
                 let (position, left) = (chunk.position(), chunk.header().data_bytes as usize);
                 self.part_bytes += before.len() + left;
-                self.parts.push_back((before, FilePart { chunk, position, left }));
+                self.parts.push_back((before, Some(FilePart { chunk, position, left })));
             }
         }
+    }
+
+    /// Whether the output keeps a segment file open.
+    pub(crate) fn has_files(&self) -> bool {
+        self.parts.iter().any(|(_, file)| file.is_some())
+    }
+
+    /// Reads the unsent data of deleted segments into memory. A client that does not read would keep their disk space allocated.
+    ///
+    /// # Errors
+    /// A segment is unreadable.
+    pub(crate) fn release_deleted_files(&mut self) -> io::Result<()> {
+        for (outbox, file) in &mut self.parts {
+            let Some(part) = file.as_ref().filter(|part| part.chunk.is_file_deleted()) else { continue };
+            let data = part.chunk.read()?;
+            outbox.bytes(data.slice(data.len() - part.left..));
+            *file = None;
+        }
+        Ok(())
     }
 
     /// Bytes that wait.
@@ -180,15 +199,14 @@ impl Output {
         let Some((outbox, file)) = self.parts.front_mut() else {
             return write_outbox(context, socket, &mut self.last);
         };
-        let written = if outbox.is_empty() {
-            let written = ready!(write_file(context, socket, file))?;
-            if file.left == 0 {
-                self.parts.pop_front();
-            }
-            written
-        } else {
-            ready!(write_before_file(context, socket, outbox))?
+        let written = match file.as_mut() {
+            Some(part) if outbox.is_empty() => ready!(write_file(context, socket, part))?,
+            Some(_) => ready!(write_before_file(context, socket, outbox))?,
+            None => ready!(write_outbox(context, socket, outbox))?,
         };
+        if outbox.is_empty() && file.as_ref().is_none_or(|part| part.left == 0) {
+            self.parts.pop_front();
+        }
         self.part_bytes -= written;
         Poll::Ready(Ok(written))
     }

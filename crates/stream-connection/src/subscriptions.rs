@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use inboxes::Notice;
 use metadata::Counted;
 use queue::QueueId;
-use stream::{ChunkRef, FilterSpec, OffsetSpec, ReadError, Reader};
+use stream::{FilterSpec, OffsetSpec, ReadError, Reader};
 use stream_protocol::chunk::HEAD_BYTES;
 use stream_protocol::read::Pairs;
 use stream_protocol::{Code, answer, request};
@@ -42,9 +42,7 @@ pub(crate) struct Subscription {
     pub(crate) is_active: bool,
     /// Messages that it got.
     pub(crate) consumed: u64,
-    /// A chunk whose data could not be read.
-    unread: Option<ChunkRef>,
-    /// When that is tried again.
+    /// When a failed read is repeated.
     retry_at: Option<Instant>,
     /// A clone of `Streaming::subscriptions`.
     _counted: Arc<()>,
@@ -167,7 +165,6 @@ impl Connection {
             is_active: group.is_none(),
             group,
             consumed: 0,
-            unread: None,
             retry_at: None,
         };
         if subscription.group.is_none() {
@@ -258,17 +255,18 @@ impl Connection {
             return Step::Idle;
         }
         subscription.retry_at = None;
-        let next = match subscription.unread.take() {
-            Some(chunk) => Ok(Some(chunk)),
-            None if reader.is_near_end() => reader.next_chunk(),
+        let next = match reader.is_near_end() {
+            true => reader.next_chunk(),
             // It may wait for the disk, and other connections of this thread go on elsewhere.
-            None => tokio::task::block_in_place(|| reader.next_chunk()),
+            false => tokio::task::block_in_place(|| reader.next_chunk()),
         };
         let read = match next {
             Ok(Some(chunk)) => match ChunkData::of(&chunk, &self.socket) {
                 Ok(data) => Ok((*chunk.header(), data)),
                 Err(error) => {
-                    subscription.unread = Some(chunk);
+                    // The retry reads the chunk again. Keeping the chunk would keep its file open.
+                    let offset = OffsetSpec::Offset(chunk.header().first_offset);
+                    reader.seek(offset).expect("only a seek to a timestamp reads the disk");
                     Err(ReadError::Io(error))
                 }
             },
@@ -319,7 +317,7 @@ impl Connection {
     fn activate(&mut self, number: u8, is_active: bool) {
         let Some(subscription) = self.subscriptions.all.get_mut(&number) else { return };
         subscription.is_active = is_active;
-        (subscription.reader, subscription.unread) = (None, None);
+        subscription.reader = None;
         let correlation = self.subscriptions.next_correlation;
         self.subscriptions.next_correlation = correlation.wrapping_add(1);
         let asked = Asked { subscription: number, is_active, until: self.now + UPDATE_PATIENCE };

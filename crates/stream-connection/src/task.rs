@@ -35,6 +35,8 @@ pub(crate) const OUTPUT_HIGH: usize = 1024 * 1024;
 const OUTPUT_STOP_READING: usize = 8 * 1024 * 1024;
 /// How long a client may take to answer `close`, or to take what was written before the end.
 const CLOSE_PATIENCE: Duration = Duration::from_secs(10);
+/// How often unsent output is checked for deleted segments. Retention runs at the same interval.
+const DELETED_FILES_INTERVAL: Duration = Duration::from_secs(1);
 /// The timer is never set for sooner than this.
 const MIN_TICK: Duration = Duration::from_millis(10);
 
@@ -469,6 +471,7 @@ impl Connection {
                     self.subscriptions.next_tick(),
                     self.offload_at(),
                     self.suspend_at(),
+                    self.output.has_files().then(|| self.now + DELETED_FILES_INTERVAL),
                 ]
                 .into_iter()
                 .flatten()
@@ -530,7 +533,11 @@ impl Connection {
             Phase::Open => {
                 self.beat();
                 self.offload_if_due();
-                if self.watch.as_mut().is_some_and(|it| it.take_due(self.now) && it.is_closed(self.socket.tcp())) {
+                if let Err(error) = self.output.release_deleted_files() {
+                    tracing::error!(connection = %self.log_name(), "cannot read a stream; closing the connection: {error}");
+                    self.phase = Phase::Gone { until: self.now };
+                } else if self.watch.as_mut().is_some_and(|it| it.take_due(self.now) && it.is_closed(self.socket.tcp()))
+                {
                     tracing::warn!(connection = %self.log_name(), "blocked client closed its connection; its unread messages are discarded");
                     self.phase = Phase::Gone { until: self.now };
                 } else if self.subscriptions.is_overdue(self.now) {

@@ -5,6 +5,8 @@ use std::net::TcpStream;
 
 use stream_protocol::Code;
 use stream_protocol::answer::Answer;
+use stream_protocol::chunk::Chunk;
+use stream_protocol::client::answer;
 use stream_protocol::request::{Call, OffsetSpec, Request};
 use warrenmq_tests::http::WITH_API;
 use warrenmq_tests::stream::{StreamClient, WITH_STREAMS};
@@ -342,18 +344,51 @@ fn open_deleted_segments(node: &Node) -> usize {
 #[test]
 fn a_disk_alarm_closes_the_deleted_segment_of_a_consumer_without_credit() {
     let node = node();
-    let mut client = StreamClient::open(&node);
+    let (mut publisher, mut consumer) = (StreamClient::open(&node), StreamClient::open(&node));
     let limits = [("max-length-bytes", "1000"), ("stream-max-segment-size-bytes", "1000")];
-    assert_eq!(client.0.create("s", &limits).expect("an answer").code, Ok(Code::Ok));
-    client.publisher(1, "", "s");
-    client.publish(1, &[(0, "first")]);
-    client.subscribe(0, "s", OffsetSpec::First, 1, &[]);
-    assert_eq!(offsets(client.messages(1)), [0]);
-    client.publish(1, &[(1, &"x".repeat(2000))]);
-    client.publish(1, &[(2, "in the second segment")]);
+    assert_eq!(publisher.0.create("s", &limits).expect("an answer").code, Ok(Code::Ok));
+    publisher.publisher(1, "", "s");
+    publisher.publish(1, &[(0, "first")]);
+    consumer.subscribe(0, "s", OffsetSpec::First, 1, &[]);
+    assert_eq!(offsets(consumer.messages(1)), [0]);
+    publisher.publish(1, &[(1, &"x".repeat(2000))]);
+    publisher.publish(1, &[(2, "in the second segment")]);
     eventually("retention deletes the consumer's segment", || open_deleted_segments(&node) > 0);
-    node.ctl_ok(&["set_disk_free_limit", "1000000GB"]);
+    node.ctl_ok(&["set_disk_free_limit", "1PB"]);
     eventually("the segment is closed", || open_deleted_segments(&node) == 0);
-    client.credit(0, 1);
-    assert_eq!(offsets(client.messages(1)), [2]);
+    consumer.credit(0, 1);
+    assert_eq!(offsets(consumer.messages(1)), [2]);
+}
+
+#[test]
+fn unsent_chunks_do_not_keep_a_deleted_segment_open_and_arrive_intact() {
+    /// Together, the chunks exceed the socket buffers.
+    const CHUNKS: u16 = 48;
+    let node = node();
+    let (mut publisher, mut consumer) = (StreamClient::open(&node), StreamClient::open(&node));
+    publisher.create("s");
+    publisher.publisher(1, "", "s");
+    // A consumer at the end of the stream receives large chunks directly from the file.
+    consumer.subscribe(0, "s", OffsetSpec::First, CHUNKS, &[]);
+    let body = |id: u64| format!("{id:05}").repeat(50_000);
+    (0..u64::from(CHUNKS)).for_each(|id| publisher.publish(1, &[(id, &body(id))]));
+    assert_eq!(publisher.code(&Call::Delete { stream: "s" }), Code::Ok);
+    let is_segment = |entry: std::fs::DirEntry| entry.path().extension().is_some_and(|it| it == "segment");
+    let directory = node.data_dir().join("streams");
+    eventually("the segment is deleted", || {
+        !std::fs::read_dir(&directory).expect("the directory exists").flatten().any(is_segment)
+    });
+    eventually("the segment is closed", || open_deleted_segments(&node) == 0);
+    let mut next_offset = 0;
+    loop {
+        let frame = consumer.0.next_frame().expect("the connection stays open");
+        let Answer::Deliver { chunk, .. } = answer(&frame).expect("a valid frame") else { break };
+        let chunk = Chunk::decode(chunk).expect("a valid chunk");
+        for entry in chunk.entries() {
+            let (offset, entry) = entry.expect("a valid entry");
+            assert!(offset == next_offset && entry.data() == body(offset).as_bytes(), "offset {offset}");
+            next_offset += 1;
+        }
+    }
+    assert!(next_offset > 0);
 }
