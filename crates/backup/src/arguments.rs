@@ -33,7 +33,7 @@ pub struct BackupArgs {
     pub(crate) command: Option<BackupCommand>,
     /// A directory (incremental), an existing file or a name that ends in .wmqbackup (one file), or - for standard output
     #[arg(long, value_name = "PATH", required = true)]
-    pub(crate) to: Option<PathBuf>,
+    pub to: Option<PathBuf>,
     /// Copy all messages, including those that the directory already has
     #[arg(long)]
     pub(crate) full: bool,

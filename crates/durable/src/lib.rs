@@ -19,6 +19,7 @@ mod entry_reading;
 pub mod fuzzing;
 mod looking;
 pub mod moving;
+mod output_path;
 mod reader;
 mod recovery;
 pub mod rejoin;
@@ -40,6 +41,7 @@ pub use block_spool::{BlockSpool, SharedBlocks};
 pub use capture::{Capture, CaptureError, CapturedQueue};
 pub use looking::read_to_look;
 pub use moving::{Files, Guard, Moved};
+pub use output_path::check_output_path;
 pub use reader::Reader;
 pub use recovery::{Lost, Recovered, account, replay, replay_own, replay_replica, retain};
 pub use repair::repaired;
@@ -50,9 +52,9 @@ pub use spool::Spool;
 pub use stamps::{stamp_of, timestamp_of};
 pub use storage::pin_data_dir;
 pub use store::{
-    HANDOVER, HANDOVER_INCOMPLETE, HISTORY, LAST_BACKUP, METADATA, Store, TRUNCATED, abandon_repair, complete_emptying,
-    dismissal, erase, for_each_entry, forget_dismissal, give_up_wiped_identity, group_shard, has_grown,
-    has_left_cluster, is_awaiting_nodes, is_founded_on_empty_disk, is_leaving, is_repairing, is_unused,
-    mark_awaiting_nodes, mark_founded_on_empty_disk, mark_grown, mark_leaving, mark_left_cluster, open_snapshots,
-    retire, retired_files, shard_group,
+    HANDOVER, HANDOVER_INCOMPLETE, HISTORY, LAST_BACKUP, METADATA, Store, TRANSFER_DIRECTORY, TRUNCATED,
+    abandon_repair, complete_emptying, dismissal, erase, for_each_entry, forget_dismissal, give_up_wiped_identity,
+    group_shard, has_grown, has_left_cluster, is_awaiting_nodes, is_founded_on_empty_disk, is_leaving, is_repairing,
+    is_unused, mark_awaiting_nodes, mark_founded_on_empty_disk, mark_grown, mark_leaving, mark_left_cluster,
+    open_snapshots, retire, retired_files, shard_group,
 };

@@ -406,6 +406,16 @@ const GROWN: &str = "grown";
 const ERASING: &str = "erasing";
 /// The directory that [`retire`] fills. A start that finds it completes the move.
 const RETIRING: &str = "retiring";
+/// The directory with the temporary files of full snapshot transfers. A start empties it.
+pub const TRANSFER_DIRECTORY: &str = "transfers";
+
+/// Whether a node can delete or move the entry of its data directory that has this name.
+pub(crate) fn is_reserved_name(name: &str) -> bool {
+    DIRECTORIES.contains(&name)
+        || [HISTORY, crate::spill::SPILL, TRANSFER_DIRECTORY, ERASING, RETIRING].contains(&name)
+        || FILES.iter().any(|prefix| name.starts_with(prefix))
+        || name.ends_with(".new")
+}
 
 /// Whether a node began to leave its cluster, and has not ended that: it is to be taken out, and then emptied.
 #[must_use]

@@ -132,7 +132,9 @@ fn run(cli: Cli) -> ExitCode {
         }),
         Task::Recover(args) => recover::run(&args).map(|()| ExitCode::SUCCESS),
         Task::Salvage(args) => salvage::run(&args).map(|()| ExitCode::SUCCESS),
-        Task::Backup(args) => backup::backup(&args, ctl::connect_for_transfer),
+        Task::Backup(args) => {
+            check_output(args.to.as_deref()).and_then(|()| backup::backup(&args, ctl::connect_for_transfer))
+        }
         Task::Restore(args) => {
             backup::restore(&args, ctl::connect_for_transfer, broker::admin::has_only_delayed_messages)
                 .map(|()| ExitCode::SUCCESS)
@@ -148,6 +150,12 @@ fn run(cli: Cli) -> ExitCode {
     };
     logging::flush();
     code
+}
+
+/// Refuses an output path that a node would delete. `-` is standard output.
+fn check_output(path: Option<&Path>) -> anyhow::Result<()> {
+    let Some(path) = path.filter(|path| path.as_os_str() != "-") else { return Ok(()) };
+    broker::check_output_path(path).with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// Exit code of a run of the load tool in which messages were lost or doubled.

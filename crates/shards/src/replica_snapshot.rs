@@ -87,7 +87,7 @@ fn remove_file(store: &Store, path: &Path) -> io::Result<()> {
 }
 
 /// The directory of the temporary files of outgoing full transfers.
-pub(crate) const TRANSFER_DIRECTORY: &str = "transfers";
+pub(crate) const TRANSFER_DIRECTORY: &str = durable::TRANSFER_DIRECTORY;
 
 /// Deletes the temporary files of transfers that a crash has interrupted.
 fn remove_temporary_files(fs: &dyn FileSystem, dir: &Path) {

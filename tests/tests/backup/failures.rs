@@ -35,6 +35,19 @@ fn file_names(directory: &Path) -> Vec<String> {
 }
 
 #[test]
+fn commands_refuse_to_write_where_a_reset_deletes_files() {
+    let node = Node::start();
+    let snapshots = node.data_dir().join("snapshots");
+    let mut relative = command("backup", &node.data_dir(), Path::new("daily"), &[]);
+    let refusal = fails(relative.current_dir(&snapshots).output().expect("the binary runs"));
+    assert!(refusal.contains("is reserved"), "{refusal}");
+    let file = snapshots.join("daily");
+    let (_, refusal) = node.ctl_fails(&["export_definitions", file.to_str().expect("UTF-8")]);
+    assert!(refusal.contains("is reserved") && !file.exists(), "{refusal}");
+    succeeds(backup(&node, &node.data_dir().join("backup"), &[]));
+}
+
+#[test]
 fn a_killed_backup_leaves_the_previous_one_usable() {
     let (node, directory) = node_with("", 10);
     let file = node.directory().join("one.wmqbackup");

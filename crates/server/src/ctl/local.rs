@@ -141,6 +141,7 @@ pub(super) fn print_to_file(file: &Path, outcome: Outcome) -> Outcome {
 
 fn write_private(path: &Path, text: &str) -> std::io::Result<()> {
     use std::os::unix::fs::OpenOptionsExt as _;
+    broker::check_output_path(path)?;
     let mut file = std::fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;
     file.write_all(text.as_bytes())
 }
