@@ -35,8 +35,8 @@ pub enum NotReady {
     Removed,
     /// The metadata has a majority, but a shard with other voters does not.
     #[error(
-        "some queues have lost the majority of their replicas. Start the nodes that are down. If they are permanently lost, run \
-         recover_shard for the shards that `problems` lists, or stop all nodes and run `warrenmq recover` on one of them"
+        "some queues have lost the majority of their replicas. Start the nodes that are down. If they or their disks are \
+         permanently lost, run the recovery command that `problems` names"
     )]
     ShardWithoutQuorum,
     /// The metadata or a shard commits nothing, although a majority of its voters is running.

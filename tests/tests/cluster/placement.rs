@@ -114,7 +114,11 @@ fn a_shard_without_a_majority_fails_readiness_and_prevents_removals() {
             status["nodes"].as_array().expect("a list").iter().filter(|node| node["running"] == false).count() == 2
         });
         let (_, refusal) = node.ctl_fails(&["forget_cluster_node", name]);
-        assert!(refusal.contains("was not removed") && refusal.contains("warrenmq recover"), "{refusal}");
+        assert!(refusal.contains("was not removed") && refusal.contains("`problems`"), "{refusal}");
+        eventually("one recovery command is advised", || {
+            let problems = String::from_utf8_lossy(&node.ctl(&["problems"]).stdout).into_owned();
+            problems.contains("warrenmq recover") != problems.contains("recover_shard")
+        });
         eventually("readiness fails", || {
             let output = node.ctl(&["check_readiness"]);
             reasons += &String::from_utf8_lossy(&[output.stdout, output.stderr].concat());

@@ -230,13 +230,13 @@ impl Admin {
             let running = nodes.iter().filter(|node| node.is_running).count();
             let next_step = match has_quorum {
                 true => "Wait for the leader election. If it does not complete, check the nodes' disks and network",
-                false if self.is_partial() && self.node.membership().has_writable_quorum(METADATA) => {
-                    "Start the nodes that are down, or repair the network. If they are permanently lost, run recover_shard for each \
-                     unavailable shard"
+                // The same condition enables `shard_unavailable`, so the report names only one recovery command.
+                false if self.node.membership().has_writable_quorum(METADATA) => {
+                    "Follow the next step for each shard that has lost its majority. The metadata has a majority, and needs no recovery"
                 }
                 false => {
-                    "Start the nodes that are down, or repair the network. If they are permanently lost, stop this node and run: \
-                     warrenmq recover"
+                    "Start the nodes that are down, or repair the network. If they or their disks are permanently lost, stop the \
+                     surviving node with the newest data, and run on it: warrenmq recover"
                 }
             };
             let (frozen_cause, frozen_remedy) = match &frozen_disks {
@@ -259,7 +259,7 @@ impl Admin {
                 object: ("cluster", None, self.node.cluster_name()),
                 title,
                 cause: format!(
-                    "This node can reach {running} of {} nodes{frozen_cause}. A queue needs a majority to accept or deliver messages. Its messages are not lost",
+                    "This node can reach {running} of {} nodes{frozen_cause}. A queue needs a majority of its replicas to accept or deliver messages. The remaining replicas keep their messages",
                     nodes.len()
                 ),
                 next_step: format!("{next_step}{frozen_remedy}"),

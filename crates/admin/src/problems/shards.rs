@@ -47,17 +47,26 @@ impl Admin {
         };
         if !membership.has_writable_quorum(group) {
             let is_frozen = membership.needs_frozen_disk(group);
-            let state =
-                if is_frozen { "are down or have a frozen disk, or cannot reach each other" } else { "are down" };
-            let members = self.node.peers().members();
-            let remedy = match voters.iter().all(|voter| members.contains(voter)) {
-                _ if is_frozen => "Start the nodes that are down, and repair the frozen disks and the network",
-                true => "Start those nodes",
-                false => {
-                    "Start those nodes. If some have started on empty directories, restart one at a time with its previous data"
-                }
+            let (members, nodes) = (self.node.peers().members(), membership.nodes());
+            let has_replaced_voter = voters.iter().any(|voter| !members.contains(voter));
+            let has_stopped_voter = nodes.iter().any(|node| !node.is_running && voters.contains(&node.member));
+            let (state, remedy) = match (is_frozen, has_replaced_voter, has_stopped_voter) {
+                (true, ..) => (
+                    "are down or have a frozen disk, or cannot reach each other",
+                    "Start the nodes that are down, and repair the frozen disks and the network. If they are permanently lost, \
+                     first stop each node with a frozen disk, and then run",
+                ),
+                (false, false, _) => ("are down", "Start those nodes. If they are permanently lost"),
+                (false, true, true) => (
+                    "are down, or were replaced before the shard was copied",
+                    "Start the nodes that are down. If some have started on empty directories, restart one at a time with its \
+                     previous data. If that data is permanently lost",
+                ),
+                (false, true, false) => (
+                    "were replaced before the shard was copied. A node that starts on an empty directory is a new member",
+                    "Restart the replaced nodes one at a time with their previous data. If that data is permanently lost",
+                ),
             };
-            let first_step = if is_frozen { ", first stop each node with a frozen disk, and then run" } else { "" };
             let voters =
                 self.node.groups().configuration(shard).map_or_else(String::new, |_| format!(" ({})", names()));
             let (count, queues) = self.queues_in_shard(shard, MAX_NAMED_QUEUES);
@@ -66,9 +75,7 @@ impl Admin {
                 Severity::Critical,
                 format!("Shard {shard} has lost its majority, and {count} queues are unavailable"),
                 format!("Most of its voters{voters} {state}. {queues}"),
-                format!(
-                    "{remedy}. If they are permanently lost{first_step}: rabbitmq-queues recover_shard {shard} --accept-loss"
-                ),
+                format!("{remedy}: rabbitmq-queues recover_shard {shard} --accept-loss"),
             ));
         }
         let wanted =
