@@ -219,28 +219,21 @@ impl Admin {
         self.node.groups().drain(DRAIN_TIMEOUT).await;
         let closed = self.node.connections().close(MAINTENANCE, |_| true);
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, self.node.await_no_connections()).await;
-        self.await_detachments().await;
+        if !self.node.await_detachments().await {
+            tracing::warn!(
+                "some queue leaders have not ended this node's consumers; if the node stops now and such a queue changes its leader, an \
+                 auto-delete queue can be deleted"
+            );
+        }
         tracing::warn!(
             closed_connections = closed,
             "node is in maintenance (drain) mode: it accepts no clients, and leads only queues that no other node can take over"
         );
     }
 
-    async fn await_detachments(&self) {
-        if !self.node.await_detachments().await {
-            tracing::warn!(
-                "some queue leaders have not ended this node's consumers in maintenance (drain) mode; their auto-delete queues can be deleted"
-            );
-        }
-    }
-
     /// Ends maintenance mode. `start_listeners` runs last, before any concurrent `drain` starts.
     pub async fn revive(&self, start_listeners: impl FnOnce()) {
         let _guard = self.shared.maintenance.lock().await;
-        // The wait in `drain` may have timed out.
-        if self.node.is_in_maintenance() {
-            self.await_detachments().await;
-        }
         self.node.close_to_clients(false);
         self.node.groups().revive();
         start_listeners();

@@ -298,7 +298,7 @@ impl Node {
 
     /// Waits until the leaders have ended the consumers of this node's closed connections. Returns `false` on timeout.
     ///
-    /// A leader deletes the auto-delete queue of a consumer that ends after its node has gone down or has left maintenance mode.
+    /// The log has then recorded that their auto-delete queues stay. A new leader cannot learn that from a node that has stopped.
     pub async fn await_detachments(&self) -> bool {
         tokio::time::timeout(DETACH_TIMEOUT, self.shards.await_detachments()).await.is_ok()
     }

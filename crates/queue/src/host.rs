@@ -117,9 +117,11 @@ pub trait Admission {
 }
 
 /// Why a connection releases its consumers and deliveries.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Departure {
-    /// The client's node keeps running. The deliveries count as failed, unless [`Op::Detach`](crate::Op::Detach) reports a bulk close.
+    /// The client's node keeps running, or has failed. The deliveries count as failed, unless [`Op::Detach`](crate::Op::Detach) reports a
+    /// bulk close.
+    #[default]
     Client,
     /// The client's node stops or is drained. The client can reconnect to another node.
     OtherNodeStops,

@@ -292,7 +292,7 @@ impl Shard {
     /// Ends all consumers of these connections and requeues their messages. It visits every queue, so it is only for connections
     /// that could not list what they held.
     pub fn forget_connections(&mut self, connections: &BTreeSet<u64>, effects: &mut Vec<Effect>) {
-        self.forget_connections_if(connections, effects, |_| true);
+        self.forget_connections_if(connections, Departure::Client, effects, |_| true);
     }
 
     /// Like [`Self::forget_connections`], for the queues that `is_due` selects. It is called only for the queues that the connections use.
@@ -300,6 +300,7 @@ impl Shard {
     pub fn forget_connections_if(
         &mut self,
         connections: &BTreeSet<u64>,
+        departure: Departure,
         effects: &mut Vec<Effect>,
         mut is_due: impl FnMut(QueueId) -> bool,
     ) {
@@ -329,15 +330,11 @@ impl Shard {
                 }
                 continue;
             }
+            let outcome = if departure == Departure::Client { Outcome::Fail } else { Outcome::Requeue };
             for holder in holders {
-                was_consumer |= machine.detach(holder, true);
-                machine.used(self.work.latest());
+                was_consumer |= machine.detach_with(holder, Some(outcome));
             }
-            if was_consumer && machine.settings().auto_delete && machine.counts().consumers == 0 {
-                self.auto_delete(queue, effects);
-            } else {
-                self.mark(queue);
-            }
+            self.after_detachment(queue, was_consumer, departure, effects);
         }
     }
 
@@ -510,19 +507,7 @@ impl Shard {
                 machine.set_now(now);
                 let was_consumer = machine.detach_with(consumer, requeue.then_some(outcome));
                 cx.host.consumer_ended(consumer);
-                machine.used(if departure == Departure::Client { latest } else { latest.saturating_add(NODE_STOP_MS) });
-                let is_unused = was_consumer && machine.settings().auto_delete && machine.counts().consumers == 0;
-                if is_unused && (departure == Departure::Client || !machine.settings().durable) {
-                    self.auto_delete(queue, effects);
-                } else {
-                    // Without this record, the queue is deleted unless a consumer returns within the failover timeout.
-                    let counts = machine.counts();
-                    let has_messages = counts.ready + counts.unacked + counts.delayed > 0;
-                    if is_unused && (departure == Departure::ThisNodeStops || has_messages) {
-                        machine.log_use(latest);
-                    }
-                    self.mark(queue);
-                }
+                self.after_detachment(queue, was_consumer, departure, effects);
                 answer(token, Reply::Detached, effects);
             }
             Op::Resume { consumer, .. } => {
@@ -549,6 +534,33 @@ impl Shard {
             Op::Enqueue(_) | Op::Settle { .. } | Op::Annotate { .. } | Op::Create { .. } | Op::Abandon => {
                 unreachable!("the operation was handled above")
             }
+        }
+    }
+
+    /// Records the last use of a queue by a consumer or holder that has ended. Deletes an unused auto-delete queue, unless it is durable
+    /// and the consumer's node stops.
+    fn after_detachment(
+        &mut self,
+        queue: QueueId,
+        was_consumer: bool,
+        departure: Departure,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(Entry { machine, .. }) = self.queues.get_mut(&queue).map(Box::as_mut) else { return };
+        let latest = self.work.latest();
+        machine.used(if departure == Departure::Client { latest } else { latest.saturating_add(NODE_STOP_MS) });
+        let is_unused = was_consumer && machine.settings().auto_delete && machine.counts().consumers == 0;
+        if is_unused && (departure == Departure::Client || !machine.settings().durable) {
+            self.auto_delete(queue, effects);
+        } else {
+            // Without this record, the queue is deleted unless a consumer returns within the failover timeout.
+            let counts = machine.counts();
+            let has_messages = counts.ready + counts.unacked + counts.delayed > 0;
+            if is_unused && (departure == Departure::ThisNodeStops || has_messages) {
+                machine.log_use(latest);
+                self.journaled.push(queue);
+            }
+            self.mark(queue);
         }
     }
 

@@ -148,7 +148,7 @@ impl Environment for NodeEnvironment<'_> {
     }
 
     fn is_draining(&self, node: Option<MemberId>) -> bool {
-        self.context.groups().is_draining(node.unwrap_or(self.context.peers().me()))
+        self.context.groups().has_announced_drain(node.unwrap_or(self.context.peers().me()))
     }
 
     fn has_record(&self, queue: QueueId) -> bool {

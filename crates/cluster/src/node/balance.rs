@@ -69,6 +69,11 @@ impl Node {
         if member == self.me { self.draining } else { self.peers.is_draining(member) }
     }
 
+    /// Like [`Self::is_draining`], but a disconnected peer keeps its last state until it reconnects.
+    pub fn has_announced_drain(&self, member: MemberId) -> bool {
+        self.is_draining(member) || self.peers.was_draining(member)
+    }
+
     /// Whether this node leads no group that another could take over. A pending election counts too, because this node could win it.
     pub fn is_drained(&self) -> bool {
         let can_vote = |member| member == self.me || self.peers.is_good(member) || self.is_only_slow(member);

@@ -43,6 +43,18 @@ fn a_peer_that_has_recovered_is_no_longer_blocked_while_another_stays_frozen() {
     assert_eq!(Vec::from_iter(node.blocked_peers.keys().copied()), [frozen]);
 }
 
+#[test]
+fn a_disconnected_peer_keeps_its_drain_state_until_it_reconnects() {
+    let mut cluster = balanced_cluster();
+    cluster.nodes[2].drain();
+    cluster.run_for(1);
+    let (node, peer, now) = (&mut cluster.nodes[0], member(2), cluster.now);
+    node.link_down(peer, true, now);
+    assert!(node.has_announced_drain(peer) && !node.is_draining(peer));
+    node.link_up(peer, now);
+    assert!(!node.has_announced_drain(peer));
+}
+
 /// Three nodes, after the group has moved to its preferred leader.
 fn balanced_cluster() -> Cluster {
     let mut cluster = Cluster::with_voters(3);

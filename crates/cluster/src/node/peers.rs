@@ -16,6 +16,8 @@ struct Peer {
     /// The peer is connected.
     up: bool,
     status: NodeStatus,
+    /// It is disconnected, and was draining when its connection ended.
+    was_draining: bool,
     /// Since when it has been connected with a good status.
     good_since: Duration,
     /// When its last message arrived.
@@ -49,7 +51,8 @@ impl Peers {
     }
 
     pub(super) fn down(&mut self, peer: MemberId) {
-        self.0.insert(peer, Peer::default());
+        let was_draining = self.is_draining(peer) || self.was_draining(peer);
+        self.0.insert(peer, Peer { was_draining, ..Peer::default() });
     }
 
     pub(super) fn is_up(&self, peer: MemberId) -> bool {
@@ -140,6 +143,10 @@ impl Peers {
 
     pub(super) fn is_draining(&self, peer: MemberId) -> bool {
         self.0.get(&peer).is_some_and(|peer| peer.up && peer.status.draining)
+    }
+
+    pub(super) fn was_draining(&self, peer: MemberId) -> bool {
+        self.0.get(&peer).is_some_and(|peer| peer.was_draining)
     }
 
     /// How long a peer has been able to lead.

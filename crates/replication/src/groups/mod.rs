@@ -256,6 +256,11 @@ impl Groups {
         self.node.read().as_ref().is_some_and(|node| node.is_draining(member))
     }
 
+    /// See [`Node::has_announced_drain`].
+    pub fn has_announced_drain(&self, member: MemberId) -> bool {
+        self.inspect(|node| node.has_announced_drain(member)) == Some(true)
+    }
+
     /// Transfers all leaderships to other nodes, and waits up to `timeout` for that.
     pub async fn drain(&self, timeout: Duration) {
         let deadline = self.peers.now() + timeout;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use cluster::MemberId;
 use inboxes::{Connections, Event, Request, ShardSlot};
-use queue::{Batch, Effect, Op, Reply, Shard};
+use queue::{Batch, Departure, Effect, Op, Reply, Shard};
 use rustc_hash::FxHashMap;
 
 use crate::connections::ShardConnections;
@@ -22,6 +22,8 @@ struct Session {
     session: u64,
     /// The session has ended. Requests are ignored until the forwarder begins a new one.
     has_ended: bool,
+    /// Why the consumers end if the node does not resume this session.
+    departure: Departure,
     /// The incarnation of the node.
     incarnation: u64,
     /// The last batch of that incarnation that was accepted.
@@ -104,6 +106,13 @@ impl Sessions {
         }
     }
 
+    /// Records that a node has disconnected while it was stopping or drained.
+    pub(crate) fn note_node_stop(&mut self, member: MemberId) {
+        if let Some(forwarder) = self.0.get_mut(&member) {
+            forwarder.departure = Departure::OtherNodeStops;
+        }
+    }
+
     /// Whether a later session of this incarnation has begun, so that a [`Request::Hello`] for this one is ignored.
     pub(crate) fn is_superseded(&self, member: MemberId, incarnation: u64, session: u64) -> bool {
         self.0.get(&member).is_some_and(|forwarder| forwarder.incarnation == incarnation && session < forwarder.session)
@@ -154,14 +163,13 @@ pub(crate) fn receive(
             return None;
         }
         let last_accepted = if forwarder.incarnation == incarnation { forwarder.last_accepted } else { 0 };
-        let before =
-            std::mem::replace(forwarder, Session { session, incarnation, last_accepted, ..Session::default() })
-                .connections;
+        let Session { connections: before, departure, .. } =
+            std::mem::replace(forwarder, Session { session, incarnation, last_accepted, ..Session::default() });
         let named: BTreeSet<u64> = holdings.iter().map(|holding| holding.consumer.connection).collect();
         // Answers of this leader may have been lost, so a connection without holdings can be waiting for its first consumer.
         let (known, ended): (BTreeSet<u64>, BTreeSet<u64>) =
             before.into_iter().partition(|it| named.contains(it) || is_of_incarnation(*it, incarnation));
-        forget(&ended, shard, connections, effects);
+        forget(&ended, departure, shard, connections, effects);
         shard.forget_unnamed(&known, &holdings);
         known.difference(&named).for_each(|&connection| connections.unregister(connection));
         for &connection in &named {
@@ -217,17 +225,24 @@ pub(crate) fn receive(
     None
 }
 
-/// Forgets a forwarder that is considered dead, and returns its connections. Their consumers receive nothing more, and the caller must
-/// end them.
-pub(crate) fn dismiss(from: MemberId, connections: &mut ShardConnections) -> BTreeSet<u64> {
-    let ended = connections.sessions.0.remove(&from).unwrap_or_default().connections;
+/// Forgets a forwarder that is considered dead, and returns its connections and why they end. Their consumers receive nothing more,
+/// and the caller must end them.
+pub(crate) fn dismiss(from: MemberId, connections: &mut ShardConnections) -> (BTreeSet<u64>, Departure) {
+    let Session { connections: ended, departure, .. } = connections.sessions.0.remove(&from).unwrap_or_default();
     ended.iter().for_each(|&connection| connections.unregister(connection));
-    ended
+    (ended, departure)
 }
 
 /// Returns the result of [`dismiss`], just before the forwarder's [`Request::Hello`]. That ends the consumers that it does not name.
-pub(crate) fn reinstate(from: MemberId, dismissed: BTreeSet<u64>, connections: &mut ShardConnections) {
-    connections.sessions.0.entry(from).or_default().connections.extend(dismissed);
+pub(crate) fn reinstate(
+    from: MemberId,
+    dismissed: BTreeSet<u64>,
+    departure: Departure,
+    connections: &mut ShardConnections,
+) {
+    let forwarder = connections.sessions.0.entry(from).or_default();
+    forwarder.connections.extend(dismissed);
+    forwarder.departure = departure;
 }
 
 /// Requeues the deliveries of a dead forwarder's clients, but remembers which batches were applied. The node may only be partitioned,
@@ -241,7 +256,7 @@ pub(crate) fn suspend(
 ) {
     let Some(forwarder) = connections.sessions.0.get_mut(&from) else { return };
     forwarder.has_ended = true;
-    forget(&std::mem::take(&mut forwarder.connections), shard, connections, effects);
+    forget(&std::mem::take(&mut forwarder.connections), Departure::Client, shard, connections, effects);
 }
 
 /// Whether a connection was opened by this incarnation of its node. Its reserved ID has all lower bits set.
@@ -249,8 +264,14 @@ fn is_of_incarnation(connection: u64, incarnation: u64) -> bool {
     connection | Connections::reserved_id(0) == Connections::reserved_id(incarnation)
 }
 
-fn forget(ended: &BTreeSet<u64>, shard: &mut Shard, connections: &mut ShardConnections, effects: &mut Vec<Effect>) {
-    shard.forget_connections(ended, effects);
+fn forget(
+    ended: &BTreeSet<u64>,
+    departure: Departure,
+    shard: &mut Shard,
+    connections: &mut ShardConnections,
+    effects: &mut Vec<Effect>,
+) {
+    shard.forget_connections_if(ended, departure, effects, |_| true);
     ended.iter().for_each(|&connection| connections.unregister(connection));
 }
 

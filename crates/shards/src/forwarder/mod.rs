@@ -7,6 +7,7 @@
 
 mod credits;
 mod events;
+pub(crate) mod node_stop;
 mod outage;
 mod sequence_set;
 #[cfg(test)]

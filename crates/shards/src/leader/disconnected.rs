@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cluster::MemberId;
+use queue::Departure;
 
 use super::{Context, Environment};
 use crate::connections::{ShardConnections, sessions};
@@ -20,6 +21,8 @@ pub(super) struct DisconnectedNodes(BTreeMap<MemberId, Disconnected>);
 /// The connections of a dead node.
 struct Disconnected {
     connections: BTreeSet<u64>,
+    /// Whether the node has failed or was stopping.
+    departure: Departure,
     /// When the node was declared dead.
     since_ms: u64,
     /// When the next timeout expires.
@@ -38,8 +41,8 @@ impl DisconnectedNodes {
 
     /// A node is considered dead. Its consumers end at once, unless their queue has a timeout.
     pub(super) fn disconnect(&mut self, node: MemberId, cx: &mut Context<'_, impl Environment>) {
-        let (connections, since_ms) = (sessions::dismiss(node, cx.connections), cx.env.entry_time_ms());
-        let mut disconnected = Disconnected { connections, since_ms, due_at_ms: since_ms };
+        let ((connections, departure), since_ms) = (sessions::dismiss(node, cx.connections), cx.env.entry_time_ms());
+        let mut disconnected = Disconnected { connections, departure, since_ms, due_at_ms: since_ms };
         if disconnected.end_expired(since_ms, cx) {
             self.0.insert(node, disconnected);
         }
@@ -48,7 +51,7 @@ impl DisconnectedNodes {
     /// A node is about to report its consumers.
     pub(super) fn reconnect(&mut self, node: MemberId, connections: &mut ShardConnections) {
         if let Some(disconnected) = self.0.remove(&node) {
-            sessions::reinstate(node, disconnected.connections, connections);
+            sessions::reinstate(node, disconnected.connections, disconnected.departure, connections);
         }
     }
 
@@ -73,7 +76,7 @@ impl Disconnected {
     /// Ends the consumers whose timeout has expired, and requeues their messages. Returns whether any remain.
     fn end_expired(&mut self, now_ms: u64, cx: &mut Context<'_, impl Environment>) -> bool {
         let mut next_ms: Option<u64> = None;
-        cx.queues.forget_connections_if(&self.connections, cx.effects, |queue| {
+        cx.queues.forget_connections_if(&self.connections, self.departure, cx.effects, |queue| {
             let due_at_ms =
                 self.since_ms.saturating_add(cx.env.consumer_disconnected_timeout_ms(queue).min(MAX_TIMEOUT_MS));
             if now_ms < due_at_ms {

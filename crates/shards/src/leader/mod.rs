@@ -75,7 +75,8 @@ pub(crate) trait Environment: SettingsSource + Transport {
     fn may_have_clients(&self, node: MemberId) -> bool;
     /// Whether this node lacks a majority of the cluster, or has only just regained it.
     fn may_be_cut_off(&self) -> bool;
-    /// Whether a node is stopping gracefully, or is in maintenance mode. `None` stands for this node.
+    /// Whether a node is stopping gracefully, or is in maintenance mode. `None` stands for this node. A disconnected node keeps its last
+    /// state.
     fn is_draining(&self, node: Option<MemberId>) -> bool;
     /// Whether the metadata has a record of this queue.
     fn has_record(&self, queue: QueueId) -> bool;

@@ -112,7 +112,12 @@ impl Leader {
     }
 
     /// A node has disconnected. Clients no longer wait for its report, but it stays late.
-    pub(crate) fn stop_awaiting(&mut self, node: MemberId) {
+    ///
+    /// If it was draining, the leader may never serve its detachments. Its remaining consumers then end like those of a stopping node.
+    pub(crate) fn node_disconnected(&mut self, node: MemberId, cx: &mut Context<'_, impl Environment>) {
+        if cx.env.is_draining(Some(node)) {
+            cx.connections.sessions.note_node_stop(node);
+        }
         self.reports.awaited.remove(&node);
         self.reports.disconnected.insert(node);
     }

@@ -12,6 +12,7 @@ use super::batches::{BLOCKED, OpenBatch};
 use super::entry_builder::is_unawaited;
 use super::filters::{self, has_enqueue};
 use super::{Context, Environment, Leader};
+use crate::forwarder::node_stop;
 
 /// The consumer number in a settlement for no queue that makes its batch wait for the messages that a full log holds back. Only
 /// nodes of an earlier release send it, before they confirm a duplicate.
@@ -47,10 +48,11 @@ impl Leader {
             return;
         }
         let (mut has_messages, mut is_settling, mut settles_uncommitted) = (false, batch.urgent, false);
-        let (mut awaits_blocked, mut has_detach) = (false, false);
+        let (mut awaits_blocked, mut has_detach, mut is_node_stop) = (false, false, false);
         for op in &batch.ops {
             match op {
                 Op::Enqueue(_) => has_messages = true,
+                Op::Settle { .. } if node_stop::is_mark(op) => is_node_stop = true,
                 Op::Settle { queue, consumer, outcome, sequences } => {
                     settles_uncommitted |= cx.queues.settle(*queue, *consumer, sequences, *outcome);
                     awaits_blocked |= *queue == QueueId(0) && consumer.local == AWAITS_BLOCKED_MESSAGES;
@@ -82,7 +84,8 @@ impl Leader {
         tracing::trace!(connection, ?id, has_messages, is_settling, "processing a batch");
         // A repeated batch that was done precedes the queued ones.
         let must_queue = has_messages || is_blocked || (!is_repeated && self.batches.has_queued(connection));
-        let departure = match (has_detach && cx.env.is_draining(from), from) {
+        // Nodes of an earlier release send no mark.
+        let departure = match (is_node_stop || (has_detach && cx.env.is_draining(from)), from) {
             (false, _) => Departure::Client,
             (true, Some(_)) => Departure::OtherNodeStops,
             (true, None) => Departure::ThisNodeStops,

@@ -587,7 +587,8 @@ fn rule_17_a_queue_does_not_expire_on_the_minority_side() {
     for is_cut_off in [true, false] {
         let mut it = Fixture::new(expire_after(2000).map(|limits| *limits));
         it.node.is_cut_off.set(is_cut_off);
-        it.leader.stop_awaiting(member(2));
+        let (leader, mut cx) = it.split();
+        leader.node_disconnected(member(2), &mut cx);
         it.run_for(30_000);
         assert_eq!(it.queues.queue(QUEUE).is_some(), is_cut_off);
         it.reconnect();
@@ -742,6 +743,53 @@ fn an_auto_delete_queue_outlives_the_consumer_of_a_stopping_node_that_ends_after
         it.fail_over();
         it.run_for(10_000);
         assert_eq!(it.queues.queue(QUEUE).is_some(), is_draining);
+    }
+}
+
+/// An auto-delete queue with one message and a consumer. The next batch has the number 3.
+fn with_auto_delete_consumer() -> Fixture {
+    let mut it = Fixture::new(None);
+    it.settings.auto_delete = true;
+    it.fail_over();
+    it.send(1, [consume()]);
+    it.send(2, [publish(1)]);
+    it.commit();
+    it
+}
+
+/// Whether the queue outlasts a leader change and the wait for its consumers.
+fn survives_failover(mut it: Fixture) -> bool {
+    it.run_for(500);
+    it.fail_over();
+    it.run_for(20_000);
+    it.queues.queue(QUEUE).is_some()
+}
+
+#[test]
+fn an_auto_delete_queue_outlives_a_detachment_that_is_served_after_its_node_was_revived() {
+    let detach = Op::Detach { queue: QUEUE, consumer: CONSUMER, requeue: true, is_bulk_close: false, token: None };
+    for was_draining in [false, true] {
+        let (mut it, mut sent) = (with_auto_delete_consumer(), batch(3, [detach.clone()]));
+        crate::forwarder::node_stop::mark(&mut sent, || was_draining);
+        it.receive(Request::Batch(sent));
+        assert_eq!(survives_failover(it), was_draining);
+    }
+}
+
+#[test]
+fn an_auto_delete_queue_outlives_a_draining_node_that_goes_down_before_its_detachment() {
+    for (was_draining, restarts) in [(false, false), (false, true), (true, false), (true, true)] {
+        let mut it = with_auto_delete_consumer();
+        it.node.is_draining.set(was_draining);
+        let (leader, mut cx) = it.split();
+        leader.node_disconnected(member(2), &mut cx);
+        it.node.is_draining.set(false);
+        if restarts {
+            it.receive(Request::Hello { run: 3, term: None, holdings: Vec::new(), credits: Vec::new() });
+        } else {
+            it.lose_forwarder();
+        }
+        assert_eq!(survives_failover(it), was_draining, "restarts: {restarts}");
     }
 }
 

@@ -215,12 +215,12 @@ impl Replica {
         }
     }
 
-    pub(crate) fn link_changed(&mut self, node: MemberId, is_up: bool, connections: &mut ShardConnections) {
+    pub(crate) fn link_changed(&mut self, node: MemberId, is_up: bool, clients: &mut Clients) {
         if is_up {
-            connections.sessions.await_hello(node);
+            clients.connections.sessions.await_hello(node);
             self.deferred.retain(|deferred| deferred.node() != node);
-        } else if let Some(leader) = &mut self.leader {
-            leader.stop_awaiting(node);
+        } else if let (Some(leader), mut cx) = self.split(clients) {
+            leader.node_disconnected(node, &mut cx);
         }
     }
 

@@ -13,6 +13,7 @@ use tokio::sync::oneshot;
 use crate::clients::Clients;
 use crate::context::ShardContext;
 use crate::environment::NodeEnvironment;
+use crate::forwarder::node_stop;
 use crate::replica::Replica;
 
 struct ShardTask {
@@ -56,7 +57,7 @@ impl ShardTask {
             }
             (ShardInput::Link { member, is_up }, replica) => {
                 if let Some(replica) = replica {
-                    replica.link_changed(member, is_up, &mut clients.connections);
+                    replica.link_changed(member, is_up, clients);
                 }
                 if is_up && clients.forwarder.leader() == Some(member) {
                     self.connect(member);
@@ -88,6 +89,10 @@ impl ShardTask {
         match input {
             ClientInput::Batch(mut batch) => {
                 forwarder.requeue_unseen(&mut batch, connections);
+                node_stop::mark(&mut batch, || {
+                    let is_durable = self.context.table().shard_id(self.slot).is_some();
+                    is_durable && self.context.groups().is_draining(self.context.peers().me())
+                });
                 forwarder.submit(batch);
             }
             ClientInput::OpsOfEpoch(epoch, _) if epoch < connections.epoch => {}
