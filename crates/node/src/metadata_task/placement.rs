@@ -49,6 +49,7 @@ impl ReplicatedMetadata {
             }
         }
         (self.placement.stored, self.placement.is_stale) = (stored, false);
+        self.peers.set_election_timeouts(self.election_timeouts());
     }
 
     /// Called periodically.

@@ -13,11 +13,15 @@ use super::ReplicatedMetadata;
 use super::leases::Durations;
 
 impl ReplicatedMetadata {
+    /// The election timeouts that the members have published, as of the applied metadata.
+    pub(super) fn election_timeouts(&self) -> impl Iterator<Item = Duration> {
+        let published = self.placement.stored.election_timeouts();
+        published.filter(|(member, _)| self.state.nodes.contains_key(&member.raw())).map(|(_, timeout)| timeout)
+    }
+
     /// The lease durations as of the applied metadata.
     pub(super) fn lease_durations(&self) -> Durations {
-        let published = self.placement.stored.election_timeouts();
-        let of_members = published.filter(|(member, _)| self.state.nodes.contains_key(&member.raw()));
-        Durations::new(self.peers.election_timeout(), of_members.map(|(_, timeout)| timeout))
+        Durations::new(self.peers.election_timeout(), self.election_timeouts())
     }
 
     pub(super) fn tell_leader(&self, progress: Progress) {

@@ -141,6 +141,12 @@ impl std::fmt::Debug for Peers {
     }
 }
 
+/// The shortest pause during which a node with this election timeout can replace a leader. A connected follower waits one election
+/// timeout from the last heartbeat, which may precede the pause.
+fn long_pause(election_timeout: Duration) -> Duration {
+    election_timeout * 3 / 4
+}
+
 impl Peers {
     /// Starts without links. The admin requests of other nodes go to `admin_requests`.
     pub fn new(
@@ -150,8 +156,7 @@ impl Peers {
         snapshots: Snapshots,
         admin_requests: mpsc::Sender<IncomingRequest>,
     ) -> Self {
-        // A connected follower waits one election timeout from the last heartbeat, which may precede the pause.
-        let until_replaced = Duration::from_millis(settings.election_timeout_ms) * 3 / 4;
+        let until_replaced = long_pause(Duration::from_millis(settings.election_timeout_ms));
         Self {
             settings,
             node_id,
@@ -237,6 +242,11 @@ impl Peers {
     pub(crate) fn record_tick(&self) {
         self.pauses.record_tick(self.now());
         self.long_pauses.record_tick(self.now());
+    }
+
+    /// Sets the election timeouts of the members. The member with the shortest one is the first to replace this node during a pause.
+    pub fn set_election_timeouts(&self, timeouts: impl Iterator<Item = Duration>) {
+        self.long_pauses.set_threshold(long_pause(timeouts.fold(self.election_timeout(), Duration::min)));
     }
 
     /// When this node last resumed from a pause. Events from before that time may be stale.

@@ -9,7 +9,7 @@ use std::time::Duration;
 /// Detects pauses of at least `threshold`. The times are microseconds of the Raft clock, and never decrease.
 #[derive(Debug)]
 pub(crate) struct PauseDetector {
-    threshold: Duration,
+    threshold: AtomicU64,
     seen_running_at: AtomicU64,
     resumed_at: AtomicU64,
 }
@@ -17,7 +17,16 @@ pub(crate) struct PauseDetector {
 impl PauseDetector {
     /// `threshold` must exceed the interval between two ticks.
     pub(crate) fn new(threshold: Duration) -> Self {
-        Self { threshold, seen_running_at: AtomicU64::new(0), resumed_at: AtomicU64::new(0) }
+        Self {
+            threshold: AtomicU64::new(micros(threshold)),
+            seen_running_at: AtomicU64::new(0),
+            resumed_at: AtomicU64::new(0),
+        }
+    }
+
+    /// Replaces the threshold of [`Self::new`].
+    pub(crate) fn set_threshold(&self, threshold: Duration) {
+        self.threshold.store(micros(threshold), Ordering::Relaxed);
     }
 
     /// Records that the node is running.
@@ -29,7 +38,7 @@ impl PauseDetector {
     /// When the last pause ended; zero if there was none.
     pub(crate) fn resumed_at(&self, now: Duration) -> Duration {
         let now = micros(now);
-        if now.saturating_sub(self.seen_running_at.load(Ordering::Acquire)) >= micros(self.threshold) {
+        if now.saturating_sub(self.seen_running_at.load(Ordering::Acquire)) >= self.threshold.load(Ordering::Relaxed) {
             // A thread that sees the second update must also see the first.
             self.resumed_at.fetch_max(now, Ordering::AcqRel);
             self.seen_running_at.fetch_max(now, Ordering::AcqRel);
@@ -60,5 +69,15 @@ mod tests {
         assert_eq!(pauses.resumed_at(ms(1530)), ms(1500));
         pauses.record_tick(ms(2530));
         assert_eq!(pauses.resumed_at(ms(2540)), ms(2530));
+    }
+
+    #[test]
+    fn a_lower_threshold_detects_shorter_pauses() {
+        let ms = Duration::from_millis;
+        let pauses = PauseDetector::new(ms(3750));
+        pauses.record_tick(ms(1000));
+        assert_eq!(pauses.resumed_at(ms(1000)), ms(0));
+        pauses.set_threshold(ms(750));
+        assert_eq!(pauses.resumed_at(ms(2000)), ms(2000));
     }
 }
