@@ -33,8 +33,8 @@ struct Shared {
     sockets: Mutex<Vec<(Direction, Weak<TcpStream>)>>,
     /// The bandwidth of each direction, if it is limited.
     bytes_per_second: OnceLock<u32>,
-    /// The direction whose bytes are delayed, and the minimum delay.
-    delay: OnceLock<(Direction, Duration)>,
+    /// The directions whose bytes are delayed, each with its minimum delay.
+    delays: Mutex<Vec<(Direction, Duration)>>,
     /// The bytes that the nodes have sent, in all directions.
     sent_bytes: AtomicUsize,
     stopped: OnceLock<()>,
@@ -96,7 +96,7 @@ impl Proxies {
 
     /// Delays the bytes of one direction from now on, by `delay` at least. Bytes that arrive during a delay wait up to twice as long.
     pub fn delay(&self, direction: Direction, delay: Duration) {
-        self.shared.delay.set((direction, delay)).expect("one direction is delayed");
+        lock(&self.shared.delays).push((direction, delay));
     }
 
     /// The bytes that the nodes have sent to each other so far.
@@ -184,7 +184,8 @@ impl Shared {
         loop {
             let read = source.read(&mut buffer).unwrap_or(0);
             self.sent_bytes.fetch_add(read, Ordering::Relaxed);
-            if let Some(&(_, delay)) = self.delay.get().filter(|(delayed, _)| *delayed == direction) {
+            let delayed = lock(&self.delays).iter().copied().find(|(delayed, _)| *delayed == direction);
+            if let Some((_, delay)) = delayed {
                 thread::sleep(delay);
             }
             self.await_open(direction);

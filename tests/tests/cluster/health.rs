@@ -1,11 +1,13 @@
 //! Health checks and statistics of a node that cannot serve clients.
 
+use std::time::Duration;
+
 use amq_protocol::protocol::confirm;
 use serde_json::{Value, json};
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::http::WITH_API;
 use warrenmq_tests::methods::queue_declare;
-use warrenmq_tests::{Http, Node, Wire, With, eventually};
+use warrenmq_tests::{Http, Node, Wire, With, eventually, eventually_within};
 
 const WITH_METRICS: &str = "prometheus.tcp.port = 0\nprometheus.tcp.ip = 127.0.0.1\n";
 
@@ -103,4 +105,19 @@ fn readiness_fails_while_a_node_accepts_no_clients() {
         client.is_some()
     });
     assert_eq!(readiness(&node), [true, true, false], "at the connection limit");
+}
+
+#[test]
+fn a_node_that_is_too_distant_for_a_lease_is_a_problem() {
+    /// The node needs five samples of its round trips, one per second, and each request for the problems crosses the slow connections.
+    const TIMEOUT: Duration = Duration::from_secs(60);
+    let (cluster, links) = Cluster::start_with_proxies("cluster.election_timeout = 1000\n", |_| {});
+    cluster.is_whole();
+    for peer in [0, 1] {
+        links.delay((peer, 2), Duration::from_millis(800));
+    }
+    eventually_within(TIMEOUT, "the distant node is reported", || {
+        let problems = cluster.node(0).ctl_ok(&["problems"]);
+        problems.contains("Node c has a round trip of") && problems.contains("raise cluster.election_timeout")
+    });
 }

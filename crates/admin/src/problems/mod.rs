@@ -182,6 +182,7 @@ impl Admin {
         problems.extend(self.problems_of_stored_data());
         problems.extend(self.problems_of_formation());
         problems.extend(self.problems_of_clock());
+        problems.extend(self.distant_node());
         worst(problems)
     }
 

@@ -156,6 +156,11 @@ impl Node {
         self.distant_peers.insert(peer, now);
     }
 
+    /// Whether this node votes in a group whose lease it could not keep, because every majority includes a distant peer.
+    pub fn is_distant(&self) -> bool {
+        self.is_distant
+    }
+
     /// Updates whether this node is distant. Only voters count, so a standby has no effect.
     pub(super) fn watch_round_trips(&mut self, now: Duration) {
         self.distant_peers.retain(|_, at| now.saturating_sub(*at) <= self.config.recovered_after);

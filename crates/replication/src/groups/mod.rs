@@ -251,6 +251,17 @@ impl Groups {
         self.inspect(Node::stalled).unwrap_or_default().into_iter().map(name).collect()
     }
 
+    /// If this node is too distant for a leader lease: the round trip to the nearest of its distant peers, in milliseconds.
+    pub fn distant_round_trip_ms(&self) -> Option<u64> {
+        if self.inspect(Node::is_distant) != Some(true) {
+            return None;
+        }
+        let (peers, election_timeout) = (self.peers.list(), self.peers.election_timeout());
+        let distant =
+            peers.iter().filter(|peer| peer.is_up && peer.round_trips.is_too_long_for_lease(election_timeout));
+        distant.map(|peer| peer.round_trips.network_ms()).min()
+    }
+
     /// Whether a member is stopping gracefully, or is in maintenance mode.
     pub fn is_draining(&self, member: MemberId) -> bool {
         self.node.read().as_ref().is_some_and(|node| node.is_draining(member))
