@@ -685,3 +685,15 @@ fn a_catch_up_with_early_deletions_continues() {
     client.subscribe(0, "s", OffsetSpec::Offset(50), 100, &[]);
     assert!(client.messages(30).iter().map(|(offset, _)| *offset).eq(50..80));
 }
+
+/// The standby `d` has published an election timeout of 4000 ms. It stays down, so only the stored metadata has that value.
+#[test]
+fn a_published_election_timeout_is_read() {
+    let cluster = Cluster::start_many(&vec![String::new(); 3], |setup| {
+        let data = setup.data_dir.as_ref().expect("each node has a directory");
+        unpack("election-timeouts", &data.file_name().expect("the node's name").to_string_lossy(), data);
+    });
+    eventually("the value is reported", || {
+        cluster.node(0).ctl_ok(&["problems"]).contains("node d@localhost has 4000 ms")
+    });
+}
