@@ -5,10 +5,13 @@
 //! the catch-up has written. Everything else must be fetched. The Raft log does not cover uncounted segments, so the catch-up
 //! first compares a [`sample`] of each with another replica.
 
+use std::collections::BTreeMap;
+
 use queue::{Chunk, ChunkKind, Intervals, QueueId, Shard};
-use storage::{FileId, NewMessage, SegmentNumber, StorageError};
+use storage::{FileId, FileKind, NewMessage, SegmentNumber, StorageError};
 
 use crate::reader::Reader;
+use crate::sharing;
 use crate::snapshot::SavedQueue;
 use crate::stored::{Span, has_file, stored_from};
 
@@ -148,6 +151,26 @@ pub fn localize(
         localize_queue(saved, local, |chunk| has_file(reader, chunk), fetched, trusts_removals, &mut missing);
     }
     missing
+}
+
+/// The `missing` messages that several queues may share, with one list for each file of the other node. `queues` are sorted by ID.
+#[must_use]
+pub fn by_shared_file(queues: &[SavedQueue], missing: &[Span]) -> Vec<Vec<Span>> {
+    let shared_logs = sharing::by_file(queues.iter().map(|saved| saved.chunks()));
+    let may_be_shared = |chunk: &Chunk| match FileId::from_raw(chunk.file).kind() {
+        FileKind::Log(file) => shared_logs.contains_key(&file),
+        // A snapshot does not show which messages of a segment are references.
+        FileKind::Segment(_) => true,
+    };
+    let mut files: BTreeMap<u64, Vec<Span>> = BTreeMap::new();
+    for saved in queues {
+        for chunk in saved.chunks().filter(may_be_shared) {
+            for span in (Span { queue: saved.id, first: chunk.first, end: chunk.end() }).within(missing) {
+                span.append_to(files.entry(chunk.file).or_default());
+            }
+        }
+    }
+    files.into_values().filter(|spans| spans.iter().any(|span| span.queue != spans[0].queue)).collect()
 }
 
 /// Removes the local messages that are no longer live in `queues`, which are sorted by ID. Committed entries that this

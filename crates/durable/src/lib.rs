@@ -26,6 +26,7 @@ pub mod rejoin;
 mod repair;
 mod runs;
 mod salvage;
+pub mod shared_copy;
 mod sharing;
 pub mod snapshot;
 mod spill;

@@ -11,12 +11,12 @@ use queue::{Chunk, ChunkKind, Machine, Marks, Place, QueueId, Release, Shard};
 use runtime::background;
 use rustc_hash::FxHashMap;
 use storage::{
-    Alive, FileId, FileKind, FileNumber, Interval, NewMessage, QueueKey, Run, SegmentBuilder, SegmentNumber,
-    StorageError, Survivor, Survivors,
+    Alive, FileId, FileKind, FileNumber, Interval, QueueKey, Run, SegmentNumber, StorageError, Survivor, Survivors,
 };
 
 use crate::entry_reading::{location, read_references};
 use crate::reader::{self, Reader};
+use crate::shared_copy::{CopyBatch, SharedCopy};
 use crate::stored::{Span, Stored};
 
 /// A repair keeps about this many bytes of messages in memory.
@@ -131,10 +131,21 @@ pub struct Repair {
     /// The messages at which a new run must start, in the same order.
     starts: Vec<(QueueKey, u64)>,
     queues: Vec<QueueId>,
-    /// All batches go into one segment, so a message that several queues share is written once.
-    output: SegmentBuilder,
+    /// All batches go into one segment, so a message that several queues share is read and written once.
+    output: SharedCopy,
     /// The estimated size of the whole copy.
     copy_bytes: u64,
+}
+
+/// The result of [`Repair::read_batch`].
+#[derive(Debug)]
+pub struct LocalBatch {
+    /// What this node has.
+    pub batch: CopyBatch,
+    /// The messages that the caller must fetch.
+    pub unreadable: Vec<Span>,
+    /// The files in which a read has met a bad block. Their unreadable messages are not known to be lost.
+    pub read_errors: Vec<FileId>,
 }
 
 impl Repair {
@@ -152,7 +163,7 @@ impl Repair {
             batch: Vec::new(),
             starts: starts.map(|(queue, part)| (QueueKey(queue.0), part.chunk.first)).collect(),
             queues: listed.iter().map(|listed| listed.queue).collect(),
-            output: reader.segments().builder(reader.group(), listed.len() > 1),
+            output: SharedCopy::new(reader, listed.len() > 1),
             copy_bytes: copy_bytes(reader, file, &listed),
         })
     }
@@ -164,37 +175,63 @@ impl Repair {
         unshared.min(self.copy_bytes.saturating_sub(self.output.body_bytes()))
     }
 
-    /// The next messages to read. Empty at the end.
-    pub fn next_batch(&mut self) -> Vec<Stored> {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+    /// Whether the file has messages of several queues.
+    #[must_use]
+    pub fn may_have_shared(&self) -> bool {
+        self.queues.len() > 1
+    }
+
+    /// The copy so far.
+    #[must_use]
+    pub fn output(&self) -> &SharedCopy {
+        &self.output
+    }
+
+    /// Reads the next messages, except for the bodies that the copy already has. Returns `None` at the end. Blocks.
+    ///
+    /// # Errors
+    /// As for [`Reader::read_stored`].
+    pub fn read_batch(&mut self, reader: &Reader) -> Result<Option<LocalBatch>, StorageError> {
+        let (mut located, mut bytes) = (Vec::new(), 0);
         while bytes < REPAIR_BATCH_BYTES
             && let Some(stored) = self.located.next()
         {
             bytes += u64::from(stored.chunk.bytes);
-            batch.push(stored);
+            located.push(stored);
         }
-        self.batch = Span::list(batch.iter().flat_map(|stored| stored.live.iter().copied()));
-        batch
+        if located.is_empty() {
+            return Ok(None);
+        }
+        self.batch = Span::list(located.iter().flat_map(|stored| stored.live.iter().copied()));
+        let identities = if self.may_have_shared() { reader.identify(&located) } else { Vec::new() };
+        let mut batch = CopyBatch { messages: Vec::new(), identities };
+        let first = reader.read_stored(&Stored::select(&located, &self.output.to_read(&batch, &self.batch)))?;
+        batch.messages = first.messages;
+        // A message counts as unreadable only after its own read. The read for another queue can fail because of adjacent data.
+        let unread = Span::subtract(&Span::subtract(&self.batch, &self.output.available(&batch)), &first.unreadable);
+        let second = reader.read_stored(&Stored::select(&located, &unread))?;
+        batch.messages.extend(second.messages);
+        let unreadable = Span::subtract(&self.batch, &self.output.available(&batch));
+        Ok(Some(LocalBatch { batch, unreadable, read_errors: [first.read_errors, second.read_errors].concat() }))
     }
 
     /// Writes the messages of a batch to the new segment. Blocks.
     ///
     /// # Errors
     /// The write failed. The caller must drop the repair, which deletes the copy.
-    pub fn store(&mut self, mut messages: Vec<NewMessage>) -> Result<(), StorageError> {
-        messages.sort_unstable_by_key(|message| (message.queue, message.sequence));
+    pub fn store(&mut self, batch: CopyBatch) -> Result<(), StorageError> {
         // A queue keeps every live message within a run, so a run must end at a message that is lost on all replicas.
-        let lost = Span::subtract(&self.batch, &Span::list(messages.iter().map(Span::of)));
+        let lost = Span::subtract(&self.batch, &self.output.available(&batch));
         if !lost.is_empty() {
             self.starts.extend(lost.iter().map(|span| (QueueKey(span.queue.0), span.end)));
             self.starts.sort_unstable();
         }
-        let mut previous = 0;
-        for message in &mut messages {
-            let run = self.starts.partition_point(|start| *start <= (message.queue, message.sequence));
-            message.starts_run = std::mem::replace(&mut previous, run) != run;
-        }
-        self.output.add(&messages)
+        let (starts, mut previous) = (&self.starts, 0);
+        let starts_run = |queue: QueueKey, sequence: u64| {
+            let run = starts.partition_point(|start| *start <= (queue, sequence));
+            std::mem::replace(&mut previous, run) != run
+        };
+        self.output.add(batch, starts_run)
     }
 
     /// Makes the copy durable after the last batch, and returns the new locations for [`arrive`]. Blocks.
@@ -430,10 +467,11 @@ fn relocate(
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use storage::{Completion, DiskFs, GroupId, StoreOptions, Ticket, Written};
+    use storage::{Completion, DiskFs, GroupId, NewMessage, StoreOptions, Ticket, Written};
 
     use super::*;
     use crate::follower_settings;
+    use crate::shared_copy::{BodyId, Identity, Origin};
 
     const GROUP: GroupId = GroupId(1);
     /// With one copy for each queue, the message fills three batches.
@@ -483,7 +521,7 @@ mod tests {
     }
 
     #[test]
-    fn the_repair_of_a_segment_counts_and_copies_a_shared_message_once() {
+    fn the_repair_of_a_segment_counts_reads_and_copies_a_shared_message_once() {
         let dir = tempfile::tempdir().unwrap();
         let (_store, reader) = open(dir.path());
         let (segments, body) = (reader.segments(), Bytes::from(vec![7; MESSAGE_BYTES as usize]));
@@ -493,18 +531,51 @@ mod tests {
 
         let mut repair = Repair::of(&shard(runs.iter().filter_map(chunk_of_run)), &reader, file).unwrap();
         assert_eq!(repair.remaining_bytes(), file_bytes);
-        for _ in 0..3 {
-            let read = reader.read_stored(&repair.next_batch()).unwrap();
-            assert!(!read.messages.is_empty());
-            repair.store(read.messages).unwrap();
+        for bodies in [1, 0, 0] {
+            let read = repair.read_batch(&reader).unwrap().unwrap();
+            assert_eq!((read.batch.messages.len(), read.unreadable.len()), (bodies, 0));
+            repair.store(read.batch).unwrap();
         }
-        assert!(repair.next_batch().is_empty());
+        assert!(repair.read_batch(&reader).unwrap().is_none());
         let moved = repair.finish(&reader).unwrap();
         assert_eq!(segments.file_bytes(&segments.numbers()), 2 * file_bytes);
         assert_eq!(moved.queues.len() as u64, QUEUES);
         for (queue, chunks) in &moved.queues {
             let read = reader.read_stored(&[Stored::new(*queue, chunks[0], [(0, 0)])]).unwrap();
             assert!(chunks[0].file != file.to_raw() && read.messages == [message(queue.0)], "{queue:?}");
+        }
+    }
+
+    #[test]
+    fn a_corrupt_shared_message_is_fetched_once_from_a_queue_that_still_has_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let (_store, reader) = open(dir.path());
+        let (segments, body) = (reader.segments(), Bytes::from(vec![7; MESSAGE_BYTES as usize]));
+        let message = |queue| NewMessage { queue: QueueKey(queue), sequence: 0, body: body.clone(), starts_run: false };
+        let runs = segments.store(GROUP, &(0..QUEUES).map(message).collect::<Vec<_>>()).unwrap();
+        let (file, path) = (FileId::segment(runs[0].segment), segments.path_of(runs[0].segment));
+        let mut bytes = std::fs::read(&path).unwrap();
+        bytes[MESSAGE_BYTES as usize / 2] ^= 1;
+        std::fs::write(&path, bytes).unwrap();
+
+        let mut repair = Repair::of(&shard(runs.iter().filter_map(chunk_of_run)), &reader, file).unwrap();
+        let LocalBatch { mut batch, unreadable, .. } = repair.read_batch(&reader).unwrap().unwrap();
+        assert!(batch.messages.is_empty() && unreadable.len() > 2);
+        let remote = BodyId { origin: Origin { member: 1, incarnation: 1 }, ..batch.identities[0].body };
+        batch.identities.extend(unreadable.iter().map(|it| Identity { queue: it.queue, sequence: 0, body: remote }));
+        // The other replica removes the message from the first queue before it is fetched.
+        let wanted = &unreadable[1..];
+        assert_eq!(repair.output().to_read(&batch, wanted), [Span::of(&message(1))]);
+        batch.messages.push(message(1));
+        assert!(repair.output().to_read(&batch, wanted).is_empty());
+        repair.store(batch).unwrap();
+        while let Some(read) = repair.read_batch(&reader).unwrap() {
+            assert!(read.batch.messages.is_empty() && read.unreadable.is_empty());
+            repair.store(read.batch).unwrap();
+        }
+        for (queue, chunks) in &repair.finish(&reader).unwrap().queues {
+            let read = reader.read_stored(&[Stored::new(*queue, chunks[0], [(0, 0)])]).unwrap();
+            assert!(read.messages == [message(queue.0)], "{queue:?}");
         }
     }
 }

@@ -15,7 +15,8 @@ pub(crate) fn restore(log: &Log, queues: impl Iterator<Item = impl Iterator<Item
     by_file(queues).into_iter().for_each(|(file, sharing)| log.note_sharing(file, sharing));
 }
 
-fn by_file(queues: impl Iterator<Item = impl Iterator<Item = Chunk>>) -> BTreeMap<FileNumber, Sharing> {
+/// The log files with shared messages.
+pub(crate) fn by_file(queues: impl Iterator<Item = impl Iterator<Item = Chunk>>) -> BTreeMap<FileNumber, Sharing> {
     let in_log = |chunk: Chunk| match FileId::from_raw(chunk.file).kind() {
         FileKind::Log(file) => Some(((file, chunk.offset), chunk)),
         FileKind::Segment(_) => None,

@@ -10,6 +10,14 @@ use storage::{FileId, FileKind, NewMessage, QueueKey, StorageError};
 use crate::entry_reading::read_messages;
 use crate::reader::{self, Reader};
 
+/// One identification covers about this many bytes of messages. It reads those that are not references, and must end before the
+/// requester's timeout.
+const IDENTIFY_BYTES: u64 = 32 << 20;
+/// The same limit in messages. It bounds the size of the response.
+const IDENTIFY_MESSAGES: u64 = 1 << 14;
+/// The same limit in chunks. Each chunk needs a read.
+const IDENTIFY_CHUNKS: u64 = 1 << 10;
+
 /// Consecutive sequence numbers of one queue. Lists of spans are sorted and disjoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Span {
@@ -93,6 +101,16 @@ impl Stored {
         }
     }
 
+    /// The parts of a list that are in `spans`.
+    pub(crate) fn select(all: &[Self], spans: &[Span]) -> Vec<Self> {
+        let part = |stored: &Self| Self {
+            queue: stored.queue,
+            chunk: stored.chunk,
+            live: stored.live.iter().flat_map(|span| span.within(spans)).collect(),
+        };
+        all.iter().map(part).filter(|stored| !stored.live.is_empty()).collect()
+    }
+
     /// The number of live messages in a list.
     #[must_use]
     pub fn count(all: &[Self]) -> u64 {
@@ -108,16 +126,35 @@ pub(crate) fn stored_from(queue: QueueId, machine: &Machine, first: u64) -> impl
 /// Locates the live messages in `spans`, up to about `max_bytes`. Also returns the start of the remainder, if there is one.
 #[must_use]
 pub fn locate(shard: &Shard, spans: &[Span], max_bytes: u64) -> (Vec<Stored>, Option<(QueueId, u64)>) {
-    let (mut found, mut bytes) = (Vec::new(), 0);
+    locate_up_to(shard, spans, max_bytes, |stored| u64::from(stored.chunk.bytes).max(1))
+}
+
+/// Like [`locate`], for one call of [`Reader::identify`].
+#[must_use]
+pub fn locate_to_identify(shard: &Shard, spans: &[Span]) -> (Vec<Stored>, Option<(QueueId, u64)>) {
+    let cost = |stored: &Stored| {
+        let messages = Span::count(&stored.live).max(IDENTIFY_MESSAGES / IDENTIFY_CHUNKS);
+        u64::from(stored.chunk.bytes).max(messages * (IDENTIFY_BYTES / IDENTIFY_MESSAGES))
+    };
+    locate_up_to(shard, spans, IDENTIFY_BYTES, cost)
+}
+
+fn locate_up_to(
+    shard: &Shard,
+    spans: &[Span],
+    max_cost: u64,
+    cost: impl Fn(&Stored) -> u64,
+) -> (Vec<Stored>, Option<(QueueId, u64)>) {
+    let (mut found, mut total) = (Vec::new(), 0);
     for span in spans {
         let Some(machine) = shard.logged_queue(span.queue) else { continue };
         for mut stored in stored_from(span.queue, machine, span.first).take_while(|it| it.chunk.first < span.end) {
             stored.live = span.within(&stored.live).collect();
             let Some(&Span { first, .. }) = stored.live.first() else { continue };
-            if bytes >= max_bytes {
+            if total >= max_cost {
                 return (found, Some((span.queue, first)));
             }
-            bytes += u64::from(stored.chunk.bytes).max(1);
+            total += cost(&stored);
             found.push(stored);
         }
     }

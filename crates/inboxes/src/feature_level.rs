@@ -59,6 +59,8 @@ impl FeatureLevel {
     pub const EXCHANGE_STAMPS: Self = Self(18);
     /// Metadata progress and leases in the control class of an inter-node connection.
     pub const LEASE_PRIORITY: Self = Self(19);
+    /// Fetch requests for the identities of shared messages.
+    pub const SHARED_FETCH: Self = Self(20);
     /// The level of this build.
-    pub const CURRENT: Self = Self::LEASE_PRIORITY;
+    pub const CURRENT: Self = Self::SHARED_FETCH;
 }

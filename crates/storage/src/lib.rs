@@ -64,7 +64,7 @@ pub use log::{
 pub use pinned_dir::{check_data_dir, pin_data_dir, pin_directory};
 pub use segment::{
     Alive, HEAD_BYTES, IndexRun, Message, NewMessage, RUN_BYTES, Run, SegmentBuilder, SegmentOptions, Segments,
-    SegmentsRecovered, Survivor, Survivors,
+    SegmentsRecovered, StoredBody, Survivor, Survivors,
 };
 pub use sharing::Sharing;
 pub use sim_fs::{SECTOR_BYTES, SimFault, SimFs};

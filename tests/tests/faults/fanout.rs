@@ -6,7 +6,7 @@ use std::ops::Range;
 use amq_protocol::protocol::confirm;
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::methods::{queue_bind, queue_declare, queue_delete};
-use warrenmq_tests::{Node, Wire, With, eventually};
+use warrenmq_tests::{Http, Node, Wire, With, eventually};
 
 const SMALL_LOG: &str = "message_log.file_size = 1MiB\n";
 const QUEUES: usize = 120;
@@ -49,9 +49,19 @@ fn await_compaction(node: &Node) {
     // The backlog was written to the first few files.
     let has_left = |number: u32| !node.data_dir().join(format!("log/{number:020}.log")).exists();
     eventually("the backlog leaves the log", || (1..=8).all(has_left));
-    let segments = fs::read_dir(node.data_dir().join("segments")).expect("the directory exists");
-    let bytes: u64 = segments.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum();
+    let bytes = segment_bytes(node);
     assert!(bytes > 0 && bytes < STORED_BYTES * 5 / 4, "{bytes} bytes in segments");
+}
+
+fn segment_bytes(node: &Node) -> u64 {
+    let segments = fs::read_dir(node.data_dir().join("segments")).expect("the directory exists");
+    segments.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum()
+}
+
+fn received_bytes(node: &Node) -> u64 {
+    let metrics = Http::told(node, "metrics for Prometheus").ask("GET", "/metrics", "").body;
+    let value = metrics.lines().find_map(|line| line.strip_prefix("warrenmq_catch_up_received_bytes_total "));
+    value.and_then(|value| value.parse().ok()).expect("the node has the metric")
 }
 
 fn assert_backlog(node: &Node, queues: Range<usize>) {
@@ -74,10 +84,27 @@ fn a_backlog_from_before_a_restart_is_compacted_once_for_each_shard() {
 }
 
 #[test]
-fn every_replica_compacts_a_backlog_once_for_each_shard() {
-    let cluster = Cluster::start_with(SMALL_LOG);
+fn every_replica_compacts_and_fetches_a_backlog_once_for_each_shard() {
+    // The rate limit spreads the responses of a shard over several checkpoints, as a large backlog does.
+    let mut cluster = Cluster::start_with(&format!(
+        "{SMALL_LOG}catch_up.max_rate = 4MiB\nprometheus.tcp.ip = 127.0.0.1\nprometheus.tcp.port = 0\n"
+    ));
     publish_backlog(cluster.node(0));
     pass_traffic(cluster.node(0));
     cluster.nodes().into_iter().for_each(await_compaction);
-    assert_backlog(cluster.node(1), 0..QUEUES);
+
+    cluster.kill(2);
+    cluster.lose_disk(2);
+    cluster.start_missing();
+    cluster.is_whole();
+    let (node, one_copy) = (cluster.node(2), (MESSAGES * BODY_BYTES) as u64);
+    // One copy for each queue would be ten times `STORED_BYTES`. A leader change can repeat a part of the transfer.
+    let received = received_bytes(node);
+    assert!((one_copy..3 * STORED_BYTES).contains(&received), "{received} bytes received");
+    eventually("the new replicas store each message once", || {
+        (one_copy..STORED_BYTES * 5 / 4).contains(&segment_bytes(node))
+    });
+    // The new replicas take over a part of the shards.
+    cluster.kill(0);
+    assert_backlog(cluster.node(2), 0..QUEUES);
 }

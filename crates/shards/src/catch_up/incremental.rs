@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use cluster::SnapshotId;
 use durable::catch_up::{self, Fetched};
+use durable::shared_copy::{CopyBatch, Identity, SharedCopy};
 use durable::stored::Span;
 use durable::{Reader, follower_settings, snapshot};
 use queue::{QueueId, Shard};
@@ -27,15 +28,19 @@ use super::manifest::Manifest;
 use super::space::DiskSpace;
 use super::{Follower, Transfers};
 use crate::context::{ShardContext, blocking};
-use crate::fetch::{Fetcher, OwnCopy, Remaining};
+use crate::fetch::{Batch, Fetcher, OwnCopy, Remaining};
 use crate::replica_snapshot::{Restored, checkpoint_path};
 use crate::replica_state::ReplicaState;
 use crate::streams::states::{StreamStates, prepend_states};
 
-/// Fetched data is made durable this often. A crash repeats at most this much of the transfer.
+/// Fetched data is made durable this often. A crash repeats at most this much of the transfer, or one file with shared messages.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 /// Fetched messages are written to a segment when they take this much memory.
 const MAX_BUFFERED_BYTES: usize = 24 << 20;
+/// The bodies of a file with shared messages are written when they take this much memory.
+const SHARED_BATCH_BYTES: u64 = 4 << 20;
+/// The typical size of an identity in a response, for the rate limit and the metrics.
+const IDENTITY_BYTES: u64 = 8;
 /// The delay before a step is repeated: the replica is busy, or no other replica has supplied the data.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The delay after a disk error. It doubles with each further error, because every attempt fetches data.
@@ -226,8 +231,7 @@ impl CatchUp {
                 self.wait_for_source().await?;
                 continue;
             };
-            let bytes: usize = batch.messages.iter().map(|message| message.body.len()).sum();
-            self.count(bytes as u64).await;
+            self.count(batch.bytes() as u64).await;
             if !batch.absent.is_empty() || !batch.messages.iter().all(is_own) {
                 return Ok(false);
             }
@@ -294,6 +298,7 @@ impl CatchUp {
             Step::Fetch { spans, bytes } => {
                 self.remaining_bytes = bytes;
                 self.context.integrity().set_remaining(shard_id, Some(bytes));
+                let spans = self.fetch_shared(spans).await?;
                 self.fetch_messages(Remaining::new(spans)).await?;
                 for (id, state) in &Arc::clone(&self.manifest).streams {
                     self.fetch_stream(*id, state.next_offset).await?;
@@ -304,14 +309,107 @@ impl CatchUp {
         Ok(false)
     }
 
-    async fn fetch_messages(&mut self, mut spans: Remaining) -> Result<(), StorageError> {
-        let context = Arc::clone(&self.context);
+    /// Fetches the messages that several queues share, with one segment for each of the leader's files. Returns the messages to fetch
+    /// queue by queue. After an interruption, the next attempt fetches the rest of the shared ones.
+    async fn fetch_shared(&mut self, spans: Vec<Span>) -> Result<Vec<Span>, StorageError> {
+        let manifest = Arc::clone(&self.manifest);
+        let (files, mut unshared) = blocking(move || {
+            let files = catch_up::by_shared_file(&manifest.queues, &spans);
+            let unshared = Span::subtract(&spans, &Span::list(files.iter().flatten().copied()));
+            (files, unshared)
+        })
+        .await;
+        for file in files {
+            unshared.extend(self.fetch_shared_file(Remaining::new(file)).await?);
+        }
+        Ok(Span::list(unshared))
+    }
+
+    /// Stores the messages that have an identity, and returns those that have none. References cannot leave their segment, so the
+    /// segment is synced only at the end.
+    async fn fetch_shared_file(&mut self, mut spans: Remaining) -> Result<Vec<Span>, StorageError> {
+        let (context, mut unidentified) = (Arc::clone(&self.context), Vec::<Span>::new());
+        let mut copy = SharedCopy::new(&self.reader, true);
         while !spans.is_empty() && self.may_store() {
-            if !self.space.make_room(self.buffered_bytes as u64).await? {
+            let permit = context.integrity().catch_up_requests.acquire().await;
+            let Some((covered, identities)) = self.fetcher.identities(&mut spans).await else {
+                drop(permit);
+                self.wait_for_source().await?;
+                continue;
+            };
+            if !identities.is_empty() {
+                self.count(identities.len() as u64 * IDENTITY_BYTES).await;
+            }
+            drop(permit);
+            unidentified.extend(Span::subtract(&covered, &Span::list(identities.iter().map(Identity::span))));
+            let mut rest = identities.as_slice();
+            while !rest.is_empty() {
+                let (part, later) = rest.split_at(copy.batch_length(rest, SHARED_BATCH_BYTES));
+                rest = later;
+                let Some(batch) = self.fetch_bodies(&copy, part).await? else { break };
+                copy = blocking(move || copy.add(batch, |_, _| false).map(|()| copy)).await?;
+                self.checkpoint_if_due().await?;
+            }
+        }
+        if !blocking(move || copy.finish()).await?.is_empty() {
+            self.error_delay = ERROR_DELAY;
+        }
+        Ok(unidentified)
+    }
+
+    /// Fetches one message for each body that `copy` lacks. Returns `None` if the data may no longer be stored.
+    async fn fetch_bodies(
+        &mut self,
+        copy: &SharedCopy,
+        identities: &[Identity],
+    ) -> Result<Option<CopyBatch>, StorageError> {
+        // The estimate counts a shared message once for each queue.
+        let counted_bytes: u64 = identities.iter().map(|it| u64::from(it.body.location.length)).sum();
+        let remaining_bytes = self.remaining_bytes.saturating_sub(counted_bytes);
+        let mut wanted = Span::list(identities.iter().map(Identity::span));
+        let (mut batch, mut bytes) = (CopyBatch { messages: Vec::new(), identities: identities.to_vec() }, 0);
+        loop {
+            let mut to_read = Remaining::new(copy.to_read(&batch, &wanted));
+            if to_read.is_empty() {
+                self.remaining_bytes = remaining_bytes;
+                return Ok(self.may_store().then_some(batch));
+            }
+            while !to_read.is_empty() {
+                let Some(fetched) = self.fetch_batch(&mut to_read, bytes).await? else { return Ok(None) };
+                bytes += fetched.bytes();
+                wanted = Span::subtract(&wanted, &fetched.absent);
+                batch.messages.extend(fetched.messages);
+                self.absent.extend(fetched.absent);
+            }
+        }
+    }
+
+    async fn fetch_messages(&mut self, mut spans: Remaining) -> Result<(), StorageError> {
+        while !spans.is_empty()
+            && let Some(batch) = self.fetch_batch(&mut spans, self.buffered_bytes).await?
+        {
+            self.buffered_bytes += batch.bytes();
+            self.buffer.extend(batch.messages);
+            self.absent.extend(batch.absent);
+            self.checkpoint_if_due().await?;
+        }
+        Ok(())
+    }
+
+    /// Fetches the front of `spans`, and waits for disk space and a source if necessary. `unwritten_bytes` were fetched earlier.
+    /// Returns `None` if the data may no longer be stored.
+    async fn fetch_batch(
+        &mut self,
+        spans: &mut Remaining,
+        unwritten_bytes: usize,
+    ) -> Result<Option<Batch>, StorageError> {
+        let context = Arc::clone(&self.context);
+        while self.may_store() {
+            if !self.space.make_room(unwritten_bytes as u64).await? {
                 continue;
             }
             let permit = context.integrity().catch_up_requests.acquire().await;
-            let Some(batch) = self.fetcher.messages(&mut spans, OwnCopy::Absent).await else {
+            let Some(batch) = self.fetcher.messages(spans, OwnCopy::Absent).await else {
                 drop(permit);
                 self.wait_for_source().await?;
                 continue;
@@ -319,15 +417,10 @@ impl CatchUp {
             if !self.may_store() {
                 break;
             }
-            let bytes: usize = batch.messages.iter().map(|message| message.body.len()).sum();
-            self.buffered_bytes += bytes;
-            self.buffer.extend(batch.messages);
-            self.absent.extend(batch.absent);
-            self.count(bytes as u64).await;
-            drop(permit);
-            self.checkpoint_if_due().await?;
+            self.count(batch.bytes() as u64).await;
+            return Ok(Some(batch));
         }
-        Ok(())
+        Ok(None)
     }
 
     async fn fetch_stream(&mut self, id: QueueId, end: u64) -> Result<(), StorageError> {

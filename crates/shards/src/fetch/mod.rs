@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cluster::MemberId;
+use durable::shared_copy::Identity;
 use durable::stored::Span;
 use inboxes::FeatureLevel;
 use queue::QueueId;
@@ -44,6 +45,13 @@ pub(crate) struct Batch {
     pub(crate) messages: Vec<NewMessage>,
     /// The other messages of that part. The log removes them after [`Fetcher::index`], or they are lost on all replicas.
     pub(crate) absent: Vec<Span>,
+}
+
+impl Batch {
+    /// The size of the messages.
+    pub(crate) fn bytes(&self) -> usize {
+        self.messages.iter().map(|message| message.body.len()).sum()
+    }
 }
 
 /// One replica's response to a request for messages.
@@ -80,6 +88,17 @@ pub(crate) fn replica_epoch(context: &ShardContext, shard: ShardId) -> Option<u6
     context.groups().status(shard).map(|view| cluster::epoch_of(view.term))
 }
 
+/// The part of the requested spans that a response covers. `None` if it ends before the first message.
+fn spans_before(spans: &[Span], rest: Option<(QueueId, u64)>) -> Option<Vec<Span>> {
+    let mut covered = spans.to_vec();
+    if let Some((queue, sequence)) = rest {
+        covered.retain(|span| (span.queue, span.first) < (queue, sequence));
+        let last = covered.last_mut()?;
+        last.end = if last.queue == queue { last.end.min(sequence) } else { last.end };
+    }
+    Some(covered)
+}
+
 impl Fetcher {
     fn sources(&self) -> Vec<MemberId> {
         let (peers, replicas) = (self.context.peers(), possible_replicas(&self.context, self.shard_id));
@@ -110,12 +129,7 @@ impl Fetcher {
         let Response { is_current, data: Data::Messages { rest, unreadable, messages } } = response else {
             return None;
         };
-        let mut covered = spans.to_vec();
-        if let Some((queue, sequence)) = rest {
-            covered.retain(|span| (span.queue, span.first) < (queue, sequence));
-            let last = covered.last_mut()?;
-            last.end = if last.queue == queue { last.end.min(sequence) } else { last.end };
-        }
+        let covered = spans_before(spans, rest)?;
         let received = Span::list(messages.iter().map(Span::of));
         if !Span::subtract(&received, &covered).is_empty() {
             return None;
@@ -126,6 +140,32 @@ impl Fetcher {
             false => lacking,
         };
         Some(Supplied { is_current, covered, messages, unresolved })
+    }
+
+    async fn request_identities(&self, source: MemberId, spans: &[Span]) -> Option<(Vec<Span>, Vec<Identity>)> {
+        let spans = &spans[..spans.len().min(MAX_SPANS)];
+        let response = self.request(source, Wanted::Identities(spans.to_vec())).await?;
+        let Response { is_current: true, data: Data::Identities { rest, identities, .. } } = response else {
+            return None;
+        };
+        let covered = spans_before(spans, rest)?;
+        let is_requested = identities.iter().all(|it| it.span().within(&covered).next().is_some());
+        is_requested.then_some((covered, identities))
+    }
+
+    /// Asks which messages at the front of `spans` share a body, and advances `spans`. Returns that part and its identities, or `None`
+    /// if the caller must try again later. If only nodes of an earlier release can have the messages, none of them has an identity.
+    pub(crate) async fn identities(&self, spans: &mut Remaining) -> Option<(Vec<Span>, Vec<Identity>)> {
+        let mut has_earlier_release = false;
+        for source in self.sources() {
+            if !self.context.peers().peer_supports(source, FeatureLevel::SHARED_FETCH) {
+                has_earlier_release = true;
+            } else if let Some((covered, identities)) = self.request_identities(source, spans.as_slice()).await {
+                spans.advance(&covered);
+                return Some((covered, identities));
+            }
+        }
+        has_earlier_release.then(|| (spans.take_all(), Vec::new()))
     }
 
     /// Fetches about 1 MiB from the front of `spans`, and advances `spans`. Returns `None` if the caller must try again later.
@@ -236,6 +276,11 @@ impl Remaining {
 
     pub(crate) fn is_empty(&self) -> bool {
         self.as_slice().is_empty()
+    }
+
+    /// Removes and returns the rest of the list.
+    pub(crate) fn take_all(&mut self) -> Vec<Span> {
+        self.spans.split_off(self.next)
     }
 
     fn as_slice(&self) -> &[Span] {

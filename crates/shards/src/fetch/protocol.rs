@@ -1,9 +1,10 @@
 //! The requests with which a replica fetches queue messages and stream chunks. `docs/formats.md` specifies the layout.
 
 use bytes::Bytes;
+use durable::shared_copy::{BodyId, Identity, Origin};
 use durable::stored::{Span, is_valid_record};
 use queue::QueueId;
-use storage::{NewMessage, QueueKey, varint};
+use storage::{FileId, Location, NewMessage, QueueKey, varint};
 use stream::Supply;
 use topology::ShardId;
 
@@ -12,6 +13,8 @@ pub(crate) const MAX_SPANS: usize = 1024;
 
 const MESSAGES: u64 = 0;
 const CHUNKS: u64 = 1;
+/// The kinds in between are in `streams/protocol.rs`.
+const IDENTITIES: u64 = 9;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Request {
@@ -26,7 +29,12 @@ pub(crate) struct Request {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Wanted {
     Messages(Vec<Span>),
-    Chunks { stream: QueueId, offset: u64 },
+    Chunks {
+        stream: QueueId,
+        offset: u64,
+    },
+    /// It requires `FeatureLevel::SHARED_FETCH`.
+    Identities(Vec<Span>),
 }
 
 /// An empty response means that the replica cannot answer at present.
@@ -47,6 +55,14 @@ pub(crate) enum Data {
         messages: Vec<NewMessage>,
     },
     Chunks(Supply),
+    Identities {
+        /// As for messages.
+        rest: Option<(QueueId, u64)>,
+        /// The responder. It is encoded once, and replaces the origin of each decoded identity.
+        origin: Origin,
+        /// In order. An omitted message can still be live.
+        identities: Vec<Identity>,
+    },
 }
 
 pub(super) fn put_all(out: &mut Vec<u8>, numbers: &[u64]) {
@@ -82,6 +98,10 @@ impl Request {
                 put_spans(&mut out, spans);
             }
             Wanted::Chunks { stream, offset } => put_all(&mut out, &[CHUNKS, stream.0, *offset]),
+            Wanted::Identities(spans) => {
+                varint::put(&mut out, IDENTITIES);
+                put_spans(&mut out, spans);
+            }
         }
         if self.epoch > 0 {
             varint::put(&mut out, self.epoch);
@@ -94,6 +114,7 @@ impl Request {
         let (shard_id, index) = (ShardId(varint::take_as(input)?), varint::take(input)?);
         let wanted = match varint::take(input)? {
             MESSAGES => Wanted::Messages(take_spans(input).filter(|spans| spans.len() <= MAX_SPANS)?),
+            IDENTITIES => Wanted::Identities(take_spans(input).filter(|spans| spans.len() <= MAX_SPANS)?),
             CHUNKS => Wanted::Chunks { stream: QueueId(varint::take(input)?), offset: varint::take(input)? },
             _ => return None,
         };
@@ -124,6 +145,14 @@ impl Response {
             Data::Chunks(Supply::Expired(offset)) => put_all(&mut out, &[4, *offset]),
             Data::Chunks(Supply::Corrupt(offset)) => put_all(&mut out, &[5, *offset]),
             Data::Chunks(Supply::Unavailable) => out.push(6),
+            Data::Identities { rest, origin, identities } => {
+                match rest {
+                    None => out.push(7),
+                    Some((queue, sequence)) => put_all(&mut out, &[8, queue.0, *sequence]),
+                }
+                put_all(&mut out, &[origin.member, origin.incarnation]);
+                put_identities(&mut out, identities);
+            }
         }
         out.into()
     }
@@ -140,10 +169,50 @@ impl Response {
             4 => Data::Chunks(Supply::Expired(varint::take(input)?)),
             5 => Data::Chunks(Supply::Corrupt(varint::take(input)?)),
             6 => Data::Chunks(Supply::Unavailable),
+            7 | 8 => {
+                let rest = if kind == 8 { Some((QueueId(varint::take(input)?), varint::take(input)?)) } else { None };
+                let member = varint::take(input).filter(|member| *member != Origin::default().member)?;
+                let origin = Origin { member, incarnation: varint::take(input)? };
+                Data::Identities { rest, origin, identities: take_identities(input, origin)? }
+            }
             _ => return None,
         };
         Some(Self { is_current: is_current == 1, data })
     }
+}
+
+/// Each number is XORed with the same number of the previous identity, so most take one byte.
+fn put_identities(out: &mut Vec<u8>, identities: &[Identity]) {
+    let mut previous = [0_u64; 6];
+    for &Identity { queue, sequence, body } in identities {
+        let Location { file, offset, length } = body.location;
+        let numbers = [queue.0, sequence, file.to_raw(), offset.into(), length.into(), body.enqueued_at_ms];
+        numbers.iter().zip(previous).for_each(|(number, previous)| varint::put(out, number ^ previous));
+        previous = numbers;
+    }
+}
+
+/// Accepts only identities in ascending order.
+fn take_identities(input: &mut &[u8], origin: Origin) -> Option<Vec<Identity>> {
+    let (mut identities, mut numbers) = (Vec::<Identity>::new(), [0_u64; 6]);
+    while !input.is_empty() {
+        for number in &mut numbers {
+            *number ^= varint::take(input)?;
+        }
+        let [queue, sequence, file, offset, length, enqueued_at_ms] = numbers;
+        let (offset, length) = (u32::try_from(offset).ok()?, u32::try_from(length).ok()?);
+        let is_sorted = identities.last().is_none_or(|last| (last.queue.0, last.sequence) < (queue, sequence));
+        if !is_sorted || sequence == u64::MAX {
+            return None;
+        }
+        let location = Location { file: FileId::from_raw(file), offset, length };
+        identities.push(Identity {
+            queue: QueueId(queue),
+            sequence,
+            body: BodyId { origin, location, enqueued_at_ms },
+        });
+    }
+    Some(identities)
 }
 
 /// Accepts only well-formed messages in ascending order.
@@ -183,7 +252,8 @@ mod tests {
 
     #[test]
     fn requests_have_a_stable_encoding() {
-        let cases: [(Wanted, &[u8]); 2] = [
+        let cases: [(Wanted, &[u8]); 3] = [
+            (Wanted::Identities(vec![SPAN]), &[3, 9, 9, 1, 7, 0xAC, 2, 2]),
             (Wanted::Messages(vec![SPAN]), &[3, 9, 0, 1, 7, 0xAC, 2, 2]),
             (Wanted::Chunks { stream: QueueId(7), offset: 5 }, &[3, 9, 1, 7, 5]),
         ];
@@ -201,7 +271,13 @@ mod tests {
     #[test]
     fn responses_have_a_stable_encoding() {
         let chunks = |supply| Response { is_current: false, data: Data::Chunks(supply) };
+        let origin = Origin { member: 2, incarnation: 3 };
+        let location = Location { file: FileId::from_raw(5), offset: 88, length: 12 };
+        let body = BodyId { origin, location, enqueued_at_ms: 9 };
+        let identities = [6, 7].map(|queue| Identity { queue: QueueId(queue), sequence: 4, body }).to_vec();
+        let data = Data::Identities { rest: Some((QueueId(7), 5)), origin, identities };
         let cases = [
+            (Response { is_current: true, data }, vec![1, 8, 7, 5, 2, 3, 6, 4, 5, 88, 12, 9, 1, 0, 0, 0, 0, 0]),
             (response(vec![message(4)]), [&[1, 1, 7, 9, 1, 7, 0xAC, 2, 2, 7, 4, 12], RECORD].concat()),
             (chunks(Supply::Chunks { bytes: vec![8, 8], starts_segment: true }), vec![0, 3, 8, 8]),
             (chunks(Supply::Expired(9)), vec![0, 4, 9]),

@@ -12,8 +12,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use durable::moving::Repair;
-use durable::stored::missing_files;
+use durable::moving::{LocalBatch, Repair};
+use durable::shared_copy::CopyBatch;
+use durable::stored::{Span, missing_files};
 use durable::{Guard, Reader};
 use inboxes::{MetadataInput, ReplicaInput};
 use storage::{FileId, FileKind, StorageError};
@@ -207,30 +208,52 @@ enum Copied {
 }
 
 async fn copy_batch(mut repair: Repair, reader: &Reader, fetcher: &Fetcher) -> (Repair, Result<Copied, StorageError>) {
-    let (batch, local) = (repair.next_batch(), reader.clone());
-    if batch.is_empty() {
-        return (repair, Ok(Copied::All));
-    }
-    let (mut messages, mut unreadable, own_copy) = match blocking(move || local.read_stored(&batch)).await {
-        Ok(read) => {
-            let may_be_intact = fetcher.context.integrity().may_be_transient(&read.read_errors);
-            let own_copy = if may_be_intact { OwnCopy::MayBeIntact } else { OwnCopy::Absent };
-            (read.messages, Remaining::new(read.unreadable), own_copy)
-        }
+    let local = reader.clone();
+    let (mut repair, read) = blocking(move || {
+        let read = repair.read_batch(&local);
+        (repair, read)
+    })
+    .await;
+    let LocalBatch { mut batch, unreadable, read_errors } = match read {
+        Ok(Some(read)) => read,
+        Ok(None) => return (repair, Ok(Copied::All)),
         Err(StorageError::Gone { .. }) => return (repair, Ok(Copied::Released)),
         Err(error) => return (repair, Err(error)),
     };
+    let may_be_intact = fetcher.context.integrity().may_be_transient(&read_errors);
+    let own_copy = if may_be_intact { OwnCopy::MayBeIntact } else { OwnCopy::Absent };
+    let mut unreadable = Remaining::new(unreadable);
     while !unreadable.is_empty() {
-        let Some(fetched) = fetcher.messages(&mut unreadable, own_copy).await else {
+        let Some(fetched) = fetch_part(&repair, &mut unreadable, fetcher, own_copy).await else {
             return (repair, Ok(Copied::NoSource));
         };
-        messages.extend(fetched.messages);
+        batch.messages.extend(fetched.messages);
+        batch.identities.extend(fetched.identities);
     }
     blocking(move || {
-        let stored = repair.store(messages);
+        let stored = repair.store(batch);
         (repair, stored.map(|()| Copied::Batch))
     })
     .await
+}
+
+/// Fetches the front of `spans`, except for the bodies that the repair has copied. Returns `None` if no replica can supply it at present.
+async fn fetch_part(repair: &Repair, spans: &mut Remaining, fetcher: &Fetcher, own_copy: OwnCopy) -> Option<CopyBatch> {
+    let identified = if repair.may_have_shared() { fetcher.identities(spans).await } else { None };
+    let (mut wanted, identities) = identified.unwrap_or_else(|| (spans.take_all(), Vec::new()));
+    let mut batch = CopyBatch { messages: Vec::new(), identities };
+    loop {
+        let (mut to_read, mut absent) = (Remaining::new(repair.output().to_read(&batch, &wanted)), Vec::new());
+        if to_read.is_empty() {
+            return Some(batch);
+        }
+        while !to_read.is_empty() {
+            let fetched = fetcher.messages(&mut to_read, own_copy).await?;
+            batch.messages.extend(fetched.messages);
+            absent.extend(fetched.absent);
+        }
+        wanted = Span::subtract(&wanted, &Span::list(absent));
+    }
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cluster::MemberId;
+use durable::shared_copy::Origin;
 use durable::stored::{self, ReadMessages, Span, Stored};
 use queue::QueueId;
 use replication::PeerRequest;
@@ -81,6 +82,7 @@ async fn respond(shards: &Shards, request: &[u8]) -> Option<Response> {
     let (is_current, _) = state.filter(|(is_current, is_catching_up)| *is_current || *is_catching_up || is_empty)?;
     let data = match wanted {
         Wanted::Messages(spans) => read_messages(shards, shard_id, &spans).await?,
+        Wanted::Identities(spans) => identify(shards, shard_id, &spans).await?,
         Wanted::Chunks { stream, offset } => Data::Chunks(read_chunks(shards, shard_id, stream, offset).await?),
     };
     Some(Response { is_current, data })
@@ -111,6 +113,15 @@ async fn read_messages(shards: &Shards, shard_id: ShardId, spans: &[Span]) -> Op
         }
     }
     Some(Data::Messages { rest, unreadable, messages })
+}
+
+async fn identify(shards: &Shards, shard_id: ShardId, spans: &[Span]) -> Option<Data> {
+    let ((located, rest), reader) = shards.with_replica(shard_id, |it| {
+        (stored::locate_to_identify(&it.state().queues, spans), it.state().reader.clone())
+    })?;
+    let identities = blocking(move || reader.identify(&located)).await;
+    let origin = Origin { member: shards.peers().me().raw(), incarnation: shards.peers().incarnation() };
+    Some(Data::Identities { rest, origin, identities })
 }
 
 async fn read_chunks(shards: &Shards, shard_id: ShardId, id: QueueId, offset: u64) -> Option<Supply> {

@@ -1,4 +1,4 @@
-//! Writes messages to new segments in batches. Equal messages of different queues share a body, also across batches.
+//! Writes messages to new segments one by one. Equal messages of different queues share a body.
 
 use std::{
     collections::HashMap,
@@ -15,7 +15,7 @@ use crate::{
     types::{GroupId, QueueKey},
 };
 
-/// A 128-bit keyed hash that identifies a body, so that the bodies of earlier batches need not stay in memory.
+/// A 128-bit keyed hash that identifies a body, so that earlier bodies need not stay in memory.
 type Digest = [u64; 2];
 
 /// New segments that are being written. They are deleted unless [`Self::finish`] succeeds.
@@ -42,21 +42,41 @@ impl Segments {
 }
 
 impl SegmentBuilder {
-    /// Writes a batch. The messages of all batches together are sorted by queue and sequence number, without duplicates. Blocks.
+    /// Writes a message, which must follow the previous one in queue and sequence number. Returns where its body is. Blocks.
     ///
     /// # Errors
     /// A write failed. The caller must drop the builder.
-    pub fn add(&mut self, messages: &[NewMessage]) -> Result<(), StorageError> {
-        for NewMessage { queue, sequence, body, starts_run } in messages {
-            let digest = self.digest(body);
-            let of_other_queue = self.bodies.get(&digest).filter(|(owner, _)| owner != queue).map(|&(_, body)| body);
-            if !self.output.add_reference(*queue, *sequence, of_other_queue, *starts_run)? {
-                let stored = self.output.add(*queue, *sequence, [&[], body], *starts_run)?;
-                self.bodies.insert(digest, (*queue, stored));
-                self.body_bytes += body.len() as u64;
-            }
+    pub fn add(&mut self, message: &NewMessage) -> Result<StoredBody, StorageError> {
+        let &NewMessage { queue, sequence, ref body, starts_run } = message;
+        let digest = self.digest(body);
+        if let Some(&(owner, stored)) = self.bodies.get(&digest)
+            && owner != queue
+            && self.output.add_reference(queue, sequence, Some(stored), starts_run)?
+        {
+            return Ok(stored);
         }
-        Ok(())
+        let stored = self.output.add(queue, sequence, [&[], body], starts_run)?;
+        self.bodies.insert(digest, (queue, stored));
+        self.body_bytes += body.len() as u64;
+        Ok(stored)
+    }
+
+    /// Like [`Self::add`], for a message whose body this builder has already written. The body is copied if its segment is full.
+    ///
+    /// # Errors
+    /// A write or a read failed. The caller must drop the builder.
+    pub fn add_reference(
+        &mut self,
+        queue: QueueKey,
+        sequence: u64,
+        body: StoredBody,
+        starts_run: bool,
+    ) -> Result<StoredBody, StorageError> {
+        if self.output.add_reference(queue, sequence, Some(body), starts_run)? {
+            return Ok(body);
+        }
+        let body = self.output.read_back(body)?;
+        self.add(&NewMessage { queue, sequence, body, starts_run })
     }
 
     /// The bytes of the bodies that were written so far. A shared body counts once.

@@ -43,7 +43,7 @@ use crate::{
 pub use builder::SegmentBuilder;
 pub use copy_out::{HEAD_BYTES, Survivor, Survivors};
 pub use format::IndexRun;
-pub use output::RUN_BYTES;
+pub use output::{RUN_BYTES, StoredBody};
 pub use owner::change_owner;
 pub use reading::Message;
 pub use rewriting::NewMessage;

@@ -2,20 +2,22 @@
 
 use std::sync::Arc;
 
-use super::{Run, Shared, format::SEGMENT_RECORD_BYTES, references::Extent, writer::SegmentWriter};
+use bytes::Bytes;
+
+use super::{Run, Segments, Shared, format::SEGMENT_RECORD_BYTES, references::Extent, writer::SegmentWriter};
 use crate::{
     error::StorageError,
     fs::FileSystem,
     log::header::MAX_FILE_BYTES,
-    types::{GroupId, QueueKey, SegmentNumber},
+    types::{FileId, GroupId, Location, QueueKey, SegmentNumber},
 };
 
 /// The runs that are reported are cut at this size, in bytes: what is brought back into memory at once.
 pub const RUN_BYTES: u64 = 512 << 10;
 
-/// A body that an [`Output`] has written.
+/// A body in a new segment. Later messages can refer to it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct StoredBody {
+pub struct StoredBody {
     segment: SegmentNumber,
     extent: Extent,
 }
@@ -81,6 +83,16 @@ impl Output {
         current.add_reference(queue, sequence, body.extent)?;
         self.extend_runs(queue, sequence, body, starts_run);
         Ok(true)
+    }
+
+    /// Reads a body that [`Self::add_reference`] has refused. If its segment is the current one, that segment is full and ends.
+    pub(super) fn read_back(&mut self, body: StoredBody) -> Result<Bytes, StorageError> {
+        if self.current.as_ref().is_some_and(|current| current.number() == body.segment) {
+            self.end_segment()?;
+        }
+        let Extent { offset, length } = body.extent;
+        let location = Location { file: FileId::segment(body.segment), offset, length };
+        Ok(Segments { shared: Arc::clone(&self.shared) }.read(location)?.body)
     }
 
     /// The number of messages so far.

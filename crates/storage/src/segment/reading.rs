@@ -75,6 +75,34 @@ impl Segments {
         Ok((found, corruption))
     }
 
+    /// The sequence number and the body's location of each message of a queue in `sequences`, including dead ones. It reads no referenced
+    /// body, and skips corrupt records. The result is empty if the segment has no shared messages.
+    ///
+    /// # Errors
+    /// The segment is missing or temporarily unreadable.
+    pub fn shared_locations(
+        &self,
+        segment: SegmentNumber,
+        queue: QueueKey,
+        sequences: std::ops::Range<u64>,
+    ) -> Result<Vec<(u64, Location)>, StorageError> {
+        let has_shared = self.shared.state.read().segments.get(&segment).is_some_and(|it| !it.sharing.is_empty());
+        let cursor = if has_shared { self.shared.cursor_at(segment, queue, sequences.start)? } else { None };
+        let Some(mut cursor) = cursor else { return Ok(Vec::new()) };
+        let (mut found, mut corruption) = (Vec::new(), None);
+        while let Some(item) = self.shared.next_item(&mut cursor, &mut corruption)?
+            && item.sequence < sequences.end
+        {
+            if item.sequence >= sequences.start {
+                found.push((item.sequence, cursor.location(item.extent)));
+            }
+            if item.sequence + 1 == sequences.end {
+                break;
+            }
+        }
+        Ok(found)
+    }
+
     /// Whether a message was damaged and left out, here or when a segment was rewritten, since the start.
     #[must_use]
     pub fn has_lost(&self) -> bool {

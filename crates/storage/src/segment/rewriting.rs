@@ -40,7 +40,9 @@ impl Segments {
     /// A write failed. Nothing was kept.
     pub fn store(&self, group: GroupId, messages: &[NewMessage]) -> Result<Vec<Run>, StorageError> {
         let mut builder = self.builder(group, false);
-        builder.add(messages)?;
+        for message in messages {
+            builder.add(message)?;
+        }
         builder.finish()
     }
 
