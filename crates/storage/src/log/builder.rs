@@ -1,6 +1,7 @@
 //! Builds a frame: what its header says, which records it holds, and the payloads, which stay where they are.
 
 use std::io::IoSlice;
+use std::sync::LazyLock;
 
 use bytes::Bytes;
 
@@ -50,6 +51,11 @@ const FILLER: Record = Record::OldestFile(FileNumber(0));
 const FILLER_BYTES: usize = 9;
 /// The most that [`FrameBuilder::fill_block`] adds.
 pub(super) const MAX_FILL_BYTES: usize = 2 * BLOCK_BYTES as usize;
+static ENCODED_FILLERS: LazyLock<Vec<u8>> = LazyLock::new(|| {
+    let mut filler = Vec::new();
+    FILLER.encode(&mut filler);
+    filler.repeat(MAX_FILL_BYTES / FILLER_BYTES)
+});
 
 const PADDING: [u8; (FRAME_ALIGNMENT + BLOCK_BYTES) as usize] = [0; (FRAME_ALIGNMENT + BLOCK_BYTES) as usize];
 
@@ -97,16 +103,18 @@ impl FrameBuilder {
     /// Extends the frame so that it ends at a block boundary if it is written at `offset`. This must be the last change.
     pub(super) fn fill_block(&mut self, offset: u32) {
         let end = offset as usize + FRAME_HEADER_BYTES as usize + self.bytes();
-        let ends_block = |fillers: &usize| {
-            let end = (end + fillers * FILLER_BYTES).next_multiple_of(FRAME_ALIGNMENT as usize);
-            end.is_multiple_of(BLOCK_BYTES as usize)
+        let fillers_up_to = |boundary: usize| {
+            let gap = boundary - end;
+            (gap % FILLER_BYTES < FRAME_ALIGNMENT as usize).then_some(gap / FILLER_BYTES)
         };
         // Steps of nine bytes can miss the last eight bytes of one block, but not of two in a row.
-        self.fillers = (0..=MAX_FILL_BYTES / FILLER_BYTES).find(ends_block).unwrap_or(0);
+        let boundary = end.next_multiple_of(BLOCK_BYTES as usize);
+        self.fillers = fillers_up_to(boundary).or_else(|| fillers_up_to(boundary + BLOCK_BYTES as usize)).unwrap_or(0);
     }
 
     pub(super) fn build(&self, file: &CurrentFile, number: FrameNumber, session: u32, first_of_session: bool) -> Built {
-        let mut head = Vec::with_capacity(FRAME_HEADER_BYTES as usize + self.records_bytes);
+        let filler_bytes = self.fillers * FILLER_BYTES;
+        let mut head = Vec::with_capacity(FRAME_HEADER_BYTES as usize + self.records_bytes + filler_bytes);
         head.resize(FRAME_HEADER_BYTES as usize, 0);
         let mut payloads = Vec::new();
         let mut records = self.own.clone();
@@ -121,7 +129,7 @@ impl FrameBuilder {
         for record in &records {
             record.encode(&mut head);
         }
-        (0..self.fillers).for_each(|_| FILLER.encode(&mut head));
+        head.extend_from_slice(&ENCODED_FILLERS[..filler_bytes]);
         let payload_length: usize = payloads.iter().map(Bytes::len).sum();
         let header = FrameHeader {
             salt: file.salt,
