@@ -241,11 +241,11 @@ impl<P: Protocol> Connection<P> {
     /// Whether the unhandled input may have waited for [`STALL_TIMEOUT`].
     #[inline]
     pub(crate) fn is_input_stalled(&self) -> bool {
-        let is_old = self.session.now() >= self.last_read + STALL_TIMEOUT;
+        let is_old = || self.session.now() >= self.last_read + STALL_TIMEOUT;
         match self.wire.phase {
-            Phase::Running => is_old && (self.is_input_paused() || self.session.has_just_resumed()),
+            Phase::Running => (self.is_input_paused() || self.session.has_just_resumed()) && is_old(),
             // The connection can have waited in the listen backlog during a pause.
-            Phase::Handshake => is_old && self.is_input_paused() || self.session.has_just_resumed(),
+            Phase::Handshake => is_old() && self.is_input_paused() || self.session.has_just_resumed(),
             Phase::Closing { .. } | Phase::Lingering { .. } | Phase::Gone => false,
         }
     }

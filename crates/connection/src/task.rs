@@ -200,7 +200,7 @@ impl<P: Protocol> Guest for ConnectionTask<P> {
 
 impl<P: Protocol> ConnectionTask<P> {
     fn turns(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        for _ in 0..TURNS_PER_POLL {
+        for turn in 0..TURNS_PER_POLL {
             self.connection.session.set_now(Instant::now());
             self.check_stalled_client();
             let mut progress = self.take_events();
@@ -247,7 +247,10 @@ impl<P: Protocol> ConnectionTask<P> {
                 return Poll::Ready(());
             }
             progress |= self.is_watch_outdated();
-            progress |= self.tick(context);
+            // Most polls have one turn that makes progress, and one that precedes the sleep. Only the second needs the timer.
+            if !progress || turn > 0 {
+                progress |= self.tick(context);
+            }
             if !progress && self.connection.session.handle().mailbox.poll_ready(context).is_pending() {
                 self.spool_input();
                 return Poll::Pending;
@@ -385,7 +388,14 @@ impl<P: Protocol> ConnectionTask<P> {
     /// Offers the unhandled input again. Returns whether any was used. `Err`: the connection is over.
     fn take_rest(&mut self) -> Result<bool, ()> {
         // This also runs without input, so that the end of a wait for metadata does not apply to input that arrives much later.
-        if self.connection.wants_input() { self.offer_input() } else { Ok(false) }
+        if !self.connection.wants_input() {
+            return Ok(false);
+        }
+        if self.input.is_empty() && self.spooled_input.is_none() {
+            self.connection.session.begin_input();
+            return Ok(false);
+        }
+        self.offer_input()
     }
 
     /// Passes the unhandled input to the connection. Returns whether any was used. `Err`: the connection is over.
@@ -440,6 +450,13 @@ impl<P: Protocol> ConnectionTask<P> {
     /// Reads once. Returns whether that filled the buffer. `Err`: the connection is over.
     fn read(&mut self, context: &mut Context<'_>) -> Poll<Result<bool, ()>> {
         if !self.connection.wants_input() || self.connection.is_gone() {
+            return Poll::Pending;
+        }
+        // This avoids borrowing a buffer for a read that cannot succeed.
+        if let Some(Socket::Plain(stream)) = &self.stream
+            && self.input.is_empty()
+            && stream.poll_read_ready(context).is_pending()
+        {
             return Poll::Pending;
         }
         let end = self.make_room();

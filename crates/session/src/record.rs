@@ -39,7 +39,13 @@ pub fn set_properties(record: &mut Record, properties: Vec<u8>) {
     let start = usize::from(record.envelope_bytes);
     let range = start..start + record.properties_bytes as usize;
     record.properties_bytes = u32::try_from(properties.len()).expect("properties are smaller than 4 GiB");
-    record.bytes.splice(range, properties);
+    let (old_length, new_end) = (record.bytes.len(), start + properties.len());
+    let new_length = old_length - range.len() + properties.len();
+    // `Vec::splice` would copy the properties byte by byte.
+    record.bytes.resize(new_length.max(old_length), 0);
+    record.bytes.copy_within(range.end..old_length, new_end);
+    record.bytes[start..new_end].copy_from_slice(&properties);
+    record.bytes.truncate(new_length);
 }
 
 /// Splits a message into envelope, properties and body.

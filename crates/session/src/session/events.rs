@@ -346,7 +346,7 @@ impl Session {
         cx.is_turn_full = false;
         self.consuming.end_turn(cx);
         cx.handle.tally.show(&cx.counters);
-        if cx.outputs.is_empty() {
+        if cx.outputs.is_empty() && cx.outputs.capacity() > 0 {
             // An idle connection holds no buffer.
             cx.outputs = std::collections::VecDeque::new();
         }
