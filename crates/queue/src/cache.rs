@@ -56,7 +56,7 @@ impl ReadAhead {
 }
 
 impl Machine {
-    #[inline]
+    #[inline(always)]
     pub(crate) fn cache(&mut self, sequence: Sequence, message: Message, now: u64) {
         self.cached_bytes += message.body_len() as u64;
         self.unstored_bytes += if sequence.0 < self.stored_below { 0 } else { message.len() as u64 };

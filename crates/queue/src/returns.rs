@@ -184,7 +184,7 @@ impl Returns {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn forget_within(&mut self, first: u64, last: u64) {
         if let Some(records) = &mut self.0 {
             records.returned.remove_within(first, last);

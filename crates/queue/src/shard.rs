@@ -176,7 +176,7 @@ impl Entry {
     }
 
     /// Whether the queue rejects this message, after it has delivered what it can.
-    #[inline]
+    #[inline(always)]
     fn refuses<A: Admission>(
         &mut self,
         message: &Message,

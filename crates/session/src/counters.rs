@@ -27,7 +27,7 @@ impl<K: Clone + Eq + Hash> Breakdown<K> {
     }
 
     /// Selects a key and returns its counters. `key` is called only if the selected key does not match.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn select(&mut self, matches: impl Fn(&K) -> bool, key: impl FnOnce() -> K) -> &mut Tally {
         if self.is_enabled && !self.selected_key().is_some_and(matches) {
             self.look_up(key());

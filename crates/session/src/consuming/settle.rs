@@ -87,7 +87,7 @@ impl Consuming {
             annotate(cx, taken, added);
         }
         if outcome == Outcome::Ack {
-            taken.iter().for_each(|entry| channel.counters.of(entry.queue).count(Counted::Ack));
+            by_queue(taken).for_each(|run| channel.counters.of(run[0].queue).add(Counted::Ack, run.len() as u64));
             cx.counters.add(Counted::Ack, taken.len() as u64);
         }
         match &mut channel.uncommitted {
@@ -103,7 +103,7 @@ impl Consuming {
     /// Counts acknowledgements with one lookup for each run of deliveries from the same queue.
     #[inline]
     fn count_by_queue_type(&self, cx: &Context, acknowledged: &[Unacked]) {
-        for run in acknowledged.chunk_by(|one, next| one.queue == next.queue) {
+        for run in by_queue(acknowledged) {
             let kind = match self.consumers.get(&run[0].consumer) {
                 Some(consumer) => consumer.queue_kind,
                 // A fetched message, or one of a cancelled consumer.
@@ -129,7 +129,7 @@ impl Consuming {
 
     fn stage(&mut self, cx: &mut Context, number: u16, outcome: Outcome, settled: &[Unacked]) {
         let Ok(channel) = self.channel(number) else { return };
-        for entry in settled {
+        for entry in by_queue(settled).map(|run| &run[0]) {
             let is_logged = cx.node.shards().table().is_durable(entry.shard) && !entry.queue.is_stream();
             if is_logged && !channel.settled_in.contains(&entry.shard) {
                 channel.settled_in.push(entry.shard);
@@ -187,6 +187,12 @@ impl Consuming {
     }
 }
 
+/// The runs of consecutive deliveries from one queue.
+#[inline]
+fn by_queue(entries: &[Unacked]) -> impl Iterator<Item = &[Unacked]> {
+    entries.chunk_by(|one, next| one.queue == next.queue)
+}
+
 /// The deliveries whose queues wait for an outcome. A stream keeps its messages regardless.
 #[inline]
 fn held_by_queues(entries: &[Unacked]) -> impl Iterator<Item = &Unacked> {
@@ -195,8 +201,15 @@ fn held_by_queues(entries: &[Unacked]) -> impl Iterator<Item = &Unacked> {
 
 #[inline]
 pub(super) fn stage_ops(cx: &mut Context, outcome: Outcome, entries: &[Unacked]) {
-    for entry in held_by_queues(entries) {
-        cx.staging.settle(entry.shard, entry.queue, cx.consumer_id(entry.consumer), outcome, entry.sequence);
+    let is_next = |one: &Unacked, next: &Unacked| {
+        next.sequence.0.wrapping_sub(one.sequence.0) == 1
+            && (one.queue, one.consumer, one.is_returned()) == (next.queue, next.consumer, next.is_returned())
+    };
+    for run in entries.chunk_by(is_next) {
+        if let Some(first) = held_by_queues(&run[..1]).next() {
+            let (consumer, last) = (cx.consumer_id(first.consumer), run[run.len() - 1].sequence);
+            cx.staging.settle_run(first.shard, first.queue, consumer, outcome, first.sequence..=last);
+        }
     }
 }
 

@@ -71,6 +71,7 @@ impl Sources {
         u32::try_from(self.last).expect("slots have 32 bits")
     }
 
+    #[inline(never)]
     fn find_or_add(&mut self, &Unacked { queue, shard, consumer, .. }: &Unacked) -> u32 {
         if let Some(&slot) = self.index.get(&(consumer, queue)) {
             return slot;
@@ -189,15 +190,18 @@ pub(super) struct UnackedTable {
 
 impl UnackedTable {
     /// Adds a delivery whose tag is higher than all earlier ones.
-    #[inline]
+    #[inline(always)]
     pub(super) fn push(&mut self, delivery: Unacked) {
-        match self.blocks.back_mut() {
-            Some(last) if last.entries.is_empty() => (last.base_tag, last.base_ms) = (delivery.tag, delivery.at_ms),
-            Some(last) if last.can_append(&delivery) => {}
-            _ => self.blocks.push_back(Block::new(&delivery)),
-        }
-        let last = self.blocks.back_mut().expect("a block was added above");
-        last.entries.push_back(last.pack(&delivery, self.sources.acquire(&delivery)));
+        let source = self.sources.acquire(&delivery);
+        let last = match self.blocks.back_mut() {
+            Some(last) if last.entries.is_empty() => {
+                (last.base_tag, last.base_ms) = (delivery.tag, delivery.at_ms);
+                last
+            }
+            Some(last) if last.can_append(&delivery) => last,
+            _ => self.blocks.push_back_mut(Block::new(&delivery)),
+        };
+        last.entries.push_back(last.pack(&delivery, source));
         self.len += 1;
     }
 
@@ -255,12 +259,14 @@ impl UnackedTable {
         for index in start..self.blocks.len().min(start + 2) {
             let block = &mut self.blocks[index];
             let from = block.position(first);
-            let wanted = block.entries.range(from..).take_while(|entry| block.tag_of(entry) <= last);
-            let taken: Vec<Unacked> = wanted.map(|entry| block.unpack(entry, &self.sources)).collect();
-            if !taken.is_empty() {
-                for entry in block.entries.drain(from..from + taken.len()) {
+            let end = block.entries.partition_point(|entry| block.tag_of(entry) <= last);
+            if from < end {
+                let mut taken = Vec::with_capacity(end - from);
+                block.entries.range(from..end).for_each(|entry| {
+                    taken.push(block.unpack(entry, &self.sources));
                     self.sources.slots[entry.source as usize].deliveries -= 1;
-                }
+                });
+                block.entries.drain(from..end);
                 self.removed(index, taken.len());
                 return Some(taken);
             }

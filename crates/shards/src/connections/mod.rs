@@ -82,7 +82,7 @@ impl Client {
         self.handle.position(self.window_ends.get(&consumer).copied().unwrap_or(0))
     }
 
-    #[inline]
+    #[inline(always)]
     fn reserve(&mut self, consumer: u32, position: u64, bytes: usize) {
         let (end, consumers) = (self.handle.reserve(position, bytes), self.handle.consumers());
         if consumers > 1

@@ -222,14 +222,30 @@ impl Staging {
         outcome: Outcome,
         sequence: Sequence,
     ) {
+        self.settle_run(shard, queue, consumer, outcome, sequence..=sequence);
+    }
+
+    /// Like [`Self::settle`], for deliveries with consecutive sequence numbers.
+    #[inline]
+    pub fn settle_run(
+        &mut self,
+        shard: ShardSlot,
+        queue: QueueId,
+        consumer: ConsumerId,
+        outcome: Outcome,
+        run: std::ops::RangeInclusive<Sequence>,
+    ) {
+        let (first, last) = (run.start().0, run.end().0);
         let ops = &mut self.stage(shard).ops;
         if let Some(Op::Settle { queue: q, consumer: c, outcome: o, sequences }) = ops.last_mut()
             && (*q, *c, *o) == (queue, consumer, outcome)
         {
-            sequences.push(sequence);
+            sequences.push_run(first, last);
             return;
         }
-        self.op(shard, Op::Settle { queue, consumer, outcome, sequences: Intervals::one(sequence) });
+        let mut sequences = Intervals::default();
+        sequences.push_run(first, last);
+        self.op(shard, Op::Settle { queue, consumer, outcome, sequences });
     }
 
     /// Stages any op.
