@@ -504,6 +504,15 @@ mod tests {
     }
 
     #[test]
+    fn scattered_messages_of_one_chunk_need_one_read() {
+        let file = FileId::log(FileNumber(1)).to_raw();
+        let chunk = Chunk { file, length: MESSAGE_BYTES, count: 2000, bytes: MESSAGE_BYTES, ..Chunk::default() };
+        let spans = Span::list((0..1000).map(|it| Span { queue: QueueId(0), first: 2 * it, end: 2 * it + 1 }));
+        let (located, rest) = crate::stored::locate(&shard([chunk].into_iter()), &spans, 1 << 20);
+        assert_eq!((located.len(), Stored::count(&located), rest), (1, 1000, None));
+    }
+
+    #[test]
     fn the_repair_of_a_log_file_counts_a_shared_message_once() {
         let dir = tempfile::tempdir().unwrap();
         let ((_store, reader), file) = (open(dir.path()), FileId::log(FileNumber(1)));

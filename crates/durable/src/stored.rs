@@ -133,7 +133,7 @@ pub fn locate(shard: &Shard, spans: &[Span], max_bytes: u64) -> (Vec<Stored>, Op
 #[must_use]
 pub fn locate_to_identify(shard: &Shard, spans: &[Span]) -> (Vec<Stored>, Option<(QueueId, u64)>) {
     let cost = |stored: &Stored| {
-        let messages = Span::count(&stored.live).max(IDENTIFY_MESSAGES / IDENTIFY_CHUNKS);
+        let messages = u64::from(stored.chunk.records()).max(IDENTIFY_MESSAGES / IDENTIFY_CHUNKS);
         u64::from(stored.chunk.bytes).max(messages * (IDENTIFY_BYTES / IDENTIFY_MESSAGES))
     };
     locate_up_to(shard, spans, IDENTIFY_BYTES, cost)
@@ -145,12 +145,19 @@ fn locate_up_to(
     max_cost: u64,
     cost: impl Fn(&Stored) -> u64,
 ) -> (Vec<Stored>, Option<(QueueId, u64)>) {
-    let (mut found, mut total) = (Vec::new(), 0);
+    let (mut found, mut total) = (Vec::<Stored>::new(), 0);
     for span in spans {
         let Some(machine) = shard.logged_queue(span.queue) else { continue };
         for mut stored in stored_from(span.queue, machine, span.first).take_while(|it| it.chunk.first < span.end) {
             stored.live = span.within(&stored.live).collect();
             let Some(&Span { first, .. }) = stored.live.first() else { continue };
+            // A chunk is read once, however many spans it has.
+            if let Some(last) = found.last_mut()
+                && (last.queue, last.chunk.first) == (stored.queue, stored.chunk.first)
+            {
+                last.live.extend(stored.live);
+                continue;
+            }
             if total >= max_cost {
                 return (found, Some((span.queue, first)));
             }
