@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 
 use queue::{Chunk, ChunkKind, Intervals, QueueId, Shard};
+use rustc_hash::FxHashSet;
 use storage::{FileId, FileKind, NewMessage, SegmentNumber, StorageError};
 
 use crate::reader::Reader;
@@ -80,7 +81,8 @@ pub fn live_messages(queues: &[SavedQueue]) -> Vec<Span> {
     queues.iter().flat_map(live_spans).collect()
 }
 
-/// Reads the newest live message of each queue in a segment. `live` are the [`live_messages`] of `queues`.
+/// Reads the newest live message of each queue in a segment. `live` are the [`live_messages`] of `queues`. A message that several queues
+/// share is read for the first of them, so the sample is not larger than the segment.
 ///
 /// A record contains its enqueue time. If another replica has the same record, both have applied the same log entry, and therefore
 /// the same earlier entries. Returns `None` if no sample can verify the segment.
@@ -94,7 +96,7 @@ pub fn sample(
     live: &[Span],
 ) -> Result<Option<Vec<NewMessage>>, StorageError> {
     let read = || -> Result<Option<Vec<NewMessage>>, StorageError> {
-        let mut sample = Vec::new();
+        let (mut sample, mut sampled_bodies) = (Vec::new(), FxHashSet::default());
         for run in reader.segments().index(segment)?.runs {
             let queue = QueueId(run.queue.0);
             let spans = run.intervals.iter().map(|it| Span { queue, first: it.first, end: it.last + 1 });
@@ -103,6 +105,10 @@ pub fn sample(
                 return Ok(None);
             }
             let Some(Span { end, .. }) = spans.rev().find_map(|span| span.within(live).last()) else { continue };
+            let shared = reader.segments().shared_locations(segment, run.queue, end - 1..end)?;
+            if shared.first().is_some_and(|&(_, location)| !sampled_bodies.insert(location)) {
+                continue;
+            }
             let (mut found, _) = reader.segments().read_range(segment, run.queue, end - 1..end)?;
             let Some(storage::Message { queue, sequence, body, .. }) = found.pop() else { return Ok(None) };
             // A slice would keep the whole read buffer in memory.
