@@ -17,7 +17,7 @@ use queue::{QueueId, Token};
 use replication::{ClusterTime, Dismissal, Driver, Groups, Membership, MetadataHandle, Peers};
 use shards::Shards;
 use topology::auth::AccessControl;
-use topology::{QueueDeclare, ShardId, Topology};
+use topology::{LeaderLocator, QueueDeclare, ShardId, Topology};
 
 use crate::alarms::Alarms;
 use crate::change_allowance::ChangeAllowance;
@@ -249,7 +249,21 @@ impl Node {
             return ShardId::default();
         }
         let locator = topology.leader_locator(declare.name, declare.arguments);
-        self.membership().shard_for_new_queue(locator.or(self.settings.leader_locator))
+        self.membership().shard_for_new_queue(locator.unwrap_or_else(|| self.default_leader_locator()))
+    }
+
+    /// The locator of a queue without a policy or an argument for it. Unless one is configured, it is `balanced` if some nodes lack
+    /// replicas or will lack them. One definitions import would otherwise fill only the shards of one node, and a queue never changes
+    /// its shard.
+    pub fn default_leader_locator(&self) -> LeaderLocator {
+        self.settings.leader_locator.unwrap_or_else(|| {
+            let nodes = self.settings.expected_nodes.max(self.peers().members().len());
+            if self.membership().shard_map().expects_partial(nodes, self.settings.placement.factor()) {
+                LeaderLocator::Balanced
+            } else {
+                LeaderLocator::ClientLocal
+            }
+        })
     }
 
     /// The name of the cluster, the same on all nodes: the configuration has the first one.

@@ -238,6 +238,8 @@ pub struct Settings {
     pub shards: usize,
     /// What it takes to be one of several nodes; `None`: the node is alone.
     pub cluster: Option<ClusterSettings>,
+    /// The size of the cluster according to the node list or the size hint; 0 if there is neither.
+    pub expected_nodes: usize,
     /// Node tags, and how replicas and voters are placed.
     pub placement: PlacementSettings,
     /// The leader locator of queues for which neither a policy nor an argument sets one. `None`: it depends on the placement.
@@ -313,6 +315,7 @@ impl Default for Settings {
             accept_damage: false,
             shards: 0,
             cluster: None,
+            expected_nodes: 0,
             placement: PlacementSettings::default(),
             leader_locator: None,
             durable_shards: 12,

@@ -23,6 +23,7 @@ pub(crate) fn settings(config: &Config) -> anyhow::Result<Settings> {
     let total_memory_bytes = total_memory_bytes(config);
     Ok(Settings {
         cluster: cluster(config)?,
+        expected_nodes: config.cluster.expected_nodes.max(config.cluster.peers.len()),
         node_name: config.node_name.clone(),
         cluster_name: config.cluster_name.clone(),
         product: config.product_name.clone(),

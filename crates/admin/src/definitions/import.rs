@@ -574,7 +574,7 @@ impl Admin {
         let mut steps = Vec::new();
         if kind == ExchangeKind::Delayed && topology.delays_of(&name).is_none() {
             // Without its internal queues, a delayed exchange would route messages immediately.
-            let shard = self.node.membership().shard_for_new_queue(self.node.settings().leader_locator);
+            let shard = self.node.membership().shard_for_new_queue(self.node.default_leader_locator());
             let op = Op::DeclareDelays { id: QueueId(0), shard, exchange: name.as_ref().into() };
             steps.push(Step::Change(Change { vhost: vhost_name.into(), op }));
         }

@@ -67,6 +67,11 @@ pub(crate) struct Scale {
 }
 
 impl PlacementSettings {
+    /// The replication factor of a new cluster whose nodes all have these settings.
+    pub(crate) fn factor(&self) -> usize {
+        self.replication_factor.unwrap_or(DEFAULT_REPLICATION_FACTOR).max(self.voters.unwrap_or(MIN_VOTERS))
+    }
+
     /// The change that publishes these settings as those of `member`.
     pub(crate) fn publish(&self, member: MemberId) -> AdminOp {
         let mut value = json!({"tags": self.tags, "zone_tag": self.zone_tag, "voters": self.voters});

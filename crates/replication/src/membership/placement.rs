@@ -195,11 +195,9 @@ impl Membership {
         self.shard_map().assignments.iter().skip(1).map(|assignment| assignment.leader).collect()
     }
 
-    /// Chooses the durable shard for a new queue. The default locator is `balanced` if some nodes lack replicas, because one
-    /// definitions import would otherwise fill only the shards of one node.
-    pub fn shard_for_new_queue(&self, locator: Option<LeaderLocator>) -> ShardId {
+    /// Chooses the durable shard for a new queue.
+    pub fn shard_for_new_queue(&self, locator: LeaderLocator) -> ShardId {
         let (table, map) = (self.groups.table(), self.shard_map());
-        let default = if map.is_partial() { LeaderLocator::Balanced } else { LeaderLocator::ClientLocal };
         let select = |wanted: &dyn Fn(ShardId) -> bool| {
             Some(table.shard_ids().filter(|shard| wanted(*shard)).collect::<Vec<_>>()).filter(|it| !it.is_empty())
         };
@@ -213,7 +211,7 @@ impl Membership {
         let leads = |shard| {
             self.groups.status(shard).is_some_and(|view| view.leading) && !self.needs_frozen_disk(shard_group(shard))
         };
-        table.assign_queue(self.peers.now(), || match locator.unwrap_or(default) {
+        table.assign_queue(self.peers.now(), || match locator {
             LeaderLocator::ClientLocal => table.next_in_turn(&select(&leads).unwrap_or_else(available)),
             LeaderLocator::Balanced => table.least_loaded_shard(&available(), &self.preferred_leaders()),
         })

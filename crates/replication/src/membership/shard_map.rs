@@ -22,6 +22,14 @@ impl ShardMap {
         self.rules.shards.keys().any(|group| self.rules.partial_record(*group, &self.members).is_some())
     }
 
+    /// Whether the placement [is partial](Self::is_partial), or will be after the first plan for `expected_nodes` members. The cluster's
+    /// factor is not final while members are missing from the map, so `configured_factor` applies until then.
+    pub fn expects_partial(&self, expected_nodes: usize, configured_factor: usize) -> bool {
+        let will_outnumber_factor = self.members.len() < expected_nodes
+            && expected_nodes.saturating_sub(self.rules.standbys.len()) > configured_factor;
+        will_outnumber_factor || self.outnumbers_factor() || self.is_partial()
+    }
+
     pub(super) fn outnumbers_factor(&self) -> bool {
         self.rules.factor.is_some_and(|factor| self.rules.without_standbys(&self.members).len() > factor)
     }
@@ -82,6 +90,26 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
+
+    #[test]
+    fn partial_replication_is_expected_before_the_first_plan() {
+        let map = |members: u64, factor| ShardMap {
+            members: (1..=members).filter_map(MemberId::from_raw).collect(),
+            rules: Rules { factor, ..Rules::default() },
+            ..ShardMap::default()
+        };
+        let all_copies = Some(cluster::MAX_MEMBERS);
+        assert!(map(6, Some(5)).expects_partial(6, 5), "all nodes have joined");
+        assert!(map(1, all_copies).expects_partial(6, 5), "the first node is alone");
+        assert!(ShardMap::default().expects_partial(6, 5), "the placement is unknown");
+
+        assert!(!map(1, all_copies).expects_partial(5, 5), "five nodes store everything");
+        assert!(!map(6, all_copies).expects_partial(6, 5), "an upgraded cluster keeps every copy");
+        assert!(!map(6, None).expects_partial(6, 5), "a member runs an earlier release");
+        let mut with_standby = map(4, all_copies);
+        with_standby.rules.standbys.extend(MemberId::from_raw(4));
+        assert!(!with_standby.expects_partial(6, 5), "a standby does not count");
+    }
 
     #[test]
     fn the_receiver_of_a_move_is_not_assumed_to_vote() {

@@ -49,7 +49,7 @@ pub(crate) fn declare(cx: &mut Context, channel: u16, spec: ExchangeSpec) -> Res
     }
     if kind == ExchangeKind::Delayed && cx.vhost().read().delays_of(name).is_none() {
         // The queues for the delayed messages are created first.
-        let shard = cx.node.membership().shard_for_new_queue(cx.node.settings().leader_locator);
+        let shard = cx.node.membership().shard_for_new_queue(cx.node.default_leader_locator());
         let op = Op::DeclareDelays { id: QueueId(0), shard, exchange: name.into() };
         cx.change(channel, op, Pending::RedeclareExchange(Box::new(spec)));
         return Ok(());
