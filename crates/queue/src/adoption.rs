@@ -69,7 +69,14 @@ impl Machine {
             machine.make_ready(sequence);
         });
         self.consumers.credit(id, count);
-        let count = claimed.iter().map(|sequence| u32::from(self.claim(sequence, id))).sum();
+        let mut count = 0;
+        for sequence in claimed.iter() {
+            let is_claimed = self.claim(sequence, id);
+            count += u32::from(is_claimed);
+            if is_claimed && !id.is_mover() {
+                self.slot_mut(sequence).mark_adopted();
+            }
+        }
         self.consumers.hold(id, count);
         // If an earlier leader had parked it, no resume would arrive here.
         self.consumers.resume(id);

@@ -311,10 +311,13 @@ impl Machine {
         }
     }
 
-    /// Settles a letter, and leaves it to the caller to log the removal. Returns `false` if it is settled already, or is held.
-    /// The message can also be ready or delayed, because an earlier leader may have sent it without logging that.
+    /// Settles a letter, and leaves it to the caller to log the removal. Returns `false` if it is settled already, if a mover holds
+    /// it, or if this leader has delivered it.
+    ///
+    /// An earlier leader may have sent the letter without logging that, so the message can also be ready, delayed or adopted. A node
+    /// reports a rejected message as held until the rejection is committed. The resent rejection must not send a second letter.
     pub(crate) fn take_letter(&mut self, sequence: Sequence) -> bool {
-        if self.ensure_slot_to_take(sequence).is_none_or(|slot| slot.state == State::Held) {
+        if self.ensure_slot_to_take(sequence).is_none_or(|slot| slot.state == State::Held && !slot.is_adopted()) {
             return false;
         }
         self.unlink(sequence);

@@ -241,7 +241,7 @@ impl Machine {
         self.update_group(sequence, if holder.is_mover() { Progress::Withdrawn } else { Progress::Unacked });
         let holder = self.holders.add(holder, sequence);
         let slot = self.slot_mut(sequence);
-        (slot.state, slot.holder) = (State::Held, holder);
+        slot.hold(holder);
         self.unacked_bytes += u64::from(slot.body_bytes);
         self.unacked += 1;
     }

@@ -59,6 +59,7 @@ const _: () = assert!(size_of::<Option<Slot>>() == 24);
 const HAS_PRIORITY: u8 = 1;
 const REDELIVERED: u8 = 1 << 1;
 const ESTIMATED: u8 = 1 << 2;
+const ADOPTED: u8 = 1 << 3;
 
 impl Slot {
     /// The slot of a ready message.
@@ -83,7 +84,8 @@ impl Slot {
     /// Replaces the estimates.
     pub(crate) fn refine(&mut self, stamp: Stamp, body_bytes: u32) {
         let exact = Self::new(stamp, body_bytes);
-        *self = Self { state: self.state, holder: self.holder, flags: exact.flags | self.flags & REDELIVERED, ..exact };
+        let flags = exact.flags | (self.flags & (REDELIVERED | ADOPTED));
+        *self = Self { state: self.state, holder: self.holder, flags, ..exact };
     }
 
     #[inline]
@@ -105,5 +107,21 @@ impl Slot {
 
     pub(crate) fn mark_redelivered(&mut self) {
         self.flags |= REDELIVERED;
+    }
+
+    /// Gives the message to a holder.
+    #[inline]
+    pub(crate) fn hold(&mut self, holder: HolderIndex) {
+        (self.state, self.holder) = (State::Held, holder);
+        self.flags &= !ADOPTED;
+    }
+
+    /// Whether a client holds the message only because its node has reported that. Valid in the state `Held`.
+    pub(crate) fn is_adopted(&self) -> bool {
+        self.flags & ADOPTED != 0
+    }
+
+    pub(crate) fn mark_adopted(&mut self) {
+        self.flags |= ADOPTED;
     }
 }

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use queue::{
-    Admission, Batch, Chunk, CommittedMessage, ConsumerId, ConsumerSpec, ConsumerStrategy, Effect, Enqueue, Intervals,
-    Journal, KeyOf, LETTERS_IN_FLIGHT, LoadedMessage, Machine, Marks, Message, MessageRef, Op, Order, Outcome,
-    Overflow, Priorities, QueueId, QueueLimits, Reason, Reply, Sequence, Settings, Shard, Stamp, Targets, Token,
+    Admission, Batch, Chunk, CommittedMessage, ConsumerId, ConsumerSpec, ConsumerStrategy, Effect, Enqueue, Holding,
+    Intervals, Journal, KeyOf, LETTERS_IN_FLIGHT, LoadedMessage, Machine, Marks, Message, MessageRef, Op, Order,
+    Outcome, Overflow, Priorities, QueueId, QueueLimits, Reason, Reply, Sequence, Settings, Shard, Stamp, Targets,
+    Token,
 };
 use warrenmq_queue as queue;
 
@@ -607,6 +608,44 @@ fn a_letter_that_was_on_its_way_leaves_again_for_the_same_reason_and_reaches_no_
     assert_eq!(story.consume(1, prefetch(0)), ["Rejected>refused", "Attached", "1<next!"]);
     story.run(vec![Op::DeadLetterDone { queue: QUEUE, sequences: Intervals::one(Sequence(0)) }]);
     assert_eq!(story.removed(), [0]);
+}
+
+impl Story {
+    /// A new leader with the messages "a" and "b". A node has reported that `holder` has "a".
+    fn after_adoption(holder: ConsumerId, spec: Option<ConsumerSpec>) -> Self {
+        let mut story = Self::with(with_rules(true, QueueLimits { dead_letters: true, ..QueueLimits::default() }));
+        story.logged(0, &["a", "b"], false);
+        let held = Intervals::one(Sequence(0));
+        assert!(story.shard.adopt(&Holding { queue: QUEUE, consumer: holder, spec, arrival: 0, held }));
+        story
+    }
+
+    fn confirm_letter(&mut self, sequence: u64) -> Vec<String> {
+        show(&self.run(vec![Op::DeadLetterDone { queue: QUEUE, sequences: Intervals::one(Sequence(sequence)) }]))
+    }
+}
+
+#[test]
+fn a_resent_rejection_sends_no_second_letter_after_the_first_is_confirmed() {
+    let mut story = Story::after_adoption(consumer(1), Some(prefetch(2)));
+    assert_eq!(story.at(0), ["1<b"]);
+    story.confirm_letter(0);
+    assert_eq!(story.settle(1, Outcome::Discard, &[0]), Vec::<String>::new());
+    assert_eq!((story.ready_and_unacked(), story.removed()), ((0, 1), vec![0]));
+    let (effects, _) = story.logged(0, &["c", "d"], true);
+    assert_eq!(show(&effects), ["1<c"], "the consumer regains one credit");
+}
+
+#[test]
+fn a_confirmed_letter_does_not_remove_a_message_that_this_leader_delivered_or_a_mover_holds() {
+    let mut story = Story::after_adoption(consumer(1), Some(prefetch(1)));
+    assert_eq!(story.settle(1, Outcome::Requeue, &[0]), ["1<a!"]);
+    story.confirm_letter(0);
+    assert_eq!((story.ready_and_unacked(), story.removed()), ((1, 1), vec![]));
+
+    let mut story = Story::after_adoption(ConsumerId::mover(1), None);
+    story.confirm_letter(0);
+    assert_eq!((story.ready_and_unacked(), story.removed()), ((1, 1), vec![]));
 }
 
 #[test]
