@@ -90,6 +90,11 @@ impl Progress {
         (!results.contains(&None) && self.responsive.contains(&member)).then_some(true)
     }
 
+    /// The number of groups in which a member has acknowledged nothing to the leader, for example because it needs a snapshot.
+    pub(crate) fn unacknowledged_groups(&self, member: MemberId) -> usize {
+        self.groups_of(member).filter(|group| self.matched(*group, member) == Some(0)).count()
+    }
+
     /// The committed entries that a member lacks, in all its groups together. `None` if that is unknown.
     pub(crate) fn lag(&self, member: MemberId, is_running: bool) -> Option<u64> {
         let of_group = |group| {

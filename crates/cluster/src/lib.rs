@@ -138,9 +138,9 @@ pub use event::{Committed, Event, Fault, Proposed, SnapshotId};
 #[doc(hidden)]
 pub use group::fuzz_records;
 pub use group::{
-    AckMark, AssignedReplicas, AwaitedVoters, FIRST_INDEX, Fetch, GroupCounts, GroupStart, LeaseTerm, MAX_EPOCH,
-    PROPOSED_TAG, Position, Removal, StartRisk, StoredEnd, TermStart, Tombstone, epoch_of, first_term, has_tombstone,
-    stored_members,
+    AckMark, AssignedReplicas, AwaitedVoters, EpochMembers, FIRST_INDEX, Fetch, GroupCounts, GroupStart, LeaseTerm,
+    MAX_EPOCH, PROPOSED_TAG, Position, Removal, StartRisk, StoredEnd, TermStart, Tombstone, epoch_of, first_term,
+    has_tombstone, stored_members,
 };
 pub use input::Malformed;
 pub use member::{Configuration, ConfigurationChange, MAX_MEMBERS, MemberChange, MemberId};

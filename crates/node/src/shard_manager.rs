@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::{ClusterError, MemberId, epoch_of};
+use cluster::{ClusterError, EpochMembers, MemberId, epoch_of};
 use durable::shard_group;
 use replication::ClosedGroup;
 use runtime::abort_on_panic;
@@ -39,6 +39,8 @@ enum Step {
     Open(Vec<MemberId>),
     /// It is fenced, and becomes the only voter of the new epoch.
     FoundEpoch,
+    /// It is fenced, and this node is to store the new epoch. It keeps its data if the new history includes its log.
+    JoinEpoch,
     /// It is fenced, and the new epoch has a leader. Until then, it is kept as a candidate for another recovery.
     Discard,
     /// It closes when the leader has removed this node from the group.
@@ -80,7 +82,7 @@ impl ShardManager {
         };
         match epoch_of(view.term) < epoch {
             true if is_founder => Some(Step::FoundEpoch),
-            true => founders.is_empty().then_some(Step::Discard),
+            true => founders.is_empty().then_some(if is_assigned { Step::JoinEpoch } else { Step::Discard }),
             false => (!is_assigned && !is_founder).then_some(Step::Close),
         }
     }
@@ -103,19 +105,52 @@ impl ShardManager {
                 }
                 is_founded
             }
-            Step::Discard if !self.may_discard() => false,
-            Step::Discard => {
-                let is_deleted = self.delete_replica(group.close_fenced()).await;
-                if is_deleted {
-                    tracing::warn!(%shard, "discarded this node's state of a shard that recover_shard has replaced");
-                }
-                is_deleted
-            }
+            Step::JoinEpoch => self.join_epoch().await?,
+            Step::Discard => self.discard().await,
             Step::Close => match groups.leader(shard).filter(|leader| *leader != self.shards.peers().me()) {
                 Some(leader) => self.delete_replica(group.close(leader).await).await,
                 None => false,
             },
         })
+    }
+
+    /// Joins the new epoch with the replica's data, or discards that data if it may belong to another history. The replica stays fenced
+    /// until the leader has added this node and has responded. Returns whether the step is done.
+    async fn join_epoch(&self) -> Result<bool, ClusterError> {
+        let (shard, me, membership) = (self.shard, self.shards.peers().me(), self.shards.membership());
+        let (group, epoch) = (self.shards.groups().handle(shard_group(shard)), membership.epoch(shard));
+        let Some(last) = group.last_position() else { return Ok(self.discard().await) };
+        let announced = self.shards.table().announcement(shard);
+        let current = announced.filter(|it| epoch_of(it.status.term) == epoch && it.status.configuration.contains(me));
+        let Some(current) = current else { return Ok(false) };
+        let (configuration, configured_at) = (current.status.configuration.clone(), current.status.configured_at);
+        // A voter of the new epoch has a fenced replica only on a restored disk.
+        if !configuration.learners.contains(&me) {
+            return Ok(self.discard().await);
+        }
+        let is_prefix = group.is_committed_in_epoch(epoch, last, current.leader, &configuration.voters).await;
+        match is_prefix {
+            None => Ok(false),
+            Some(false) => Ok(self.discard().await),
+            Some(true) => {
+                let members = EpochMembers { epoch, configuration, configured_at };
+                let has_joined = membership.join_epoch(shard, &members, last)?;
+                if has_joined {
+                    tracing::info!(%shard, "kept this node's replica of a recovered shard; fetching only the missing data");
+                }
+                Ok(has_joined)
+            }
+        }
+    }
+
+    /// Deletes a fenced replica. Returns `false` if that has to wait.
+    async fn discard(&self) -> bool {
+        let group = self.shards.groups().handle(shard_group(self.shard));
+        let is_deleted = self.may_discard() && self.delete_replica(group.close_fenced()).await;
+        if is_deleted {
+            tracing::warn!(shard = %self.shard, "discarded this node's state of a shard that recover_shard has replaced");
+        }
+        is_deleted
     }
 
     /// A fenced replica stays while the founder has the only copy of the new epoch, unless this node is to receive the second one.

@@ -821,6 +821,36 @@ fn a_shard_is_recovered_while_a_node_receives_its_first_snapshot() {
 }
 
 #[test]
+fn a_standby_keeps_its_copy_of_a_recovered_shard_until_it_has_caught_up() {
+    let mut cluster = start(5, FACTOR_3);
+    let placed = await_placement(cluster.node(0), "abcde", 3);
+    let body = "x".repeat(100_000);
+    // With this limit, the standby cannot fetch the messages a second time. It receives them through the log.
+    join(&mut cluster, "f", "cluster.standby = true\ncatch_up.max_rate = 1\n", 0);
+    let await_standby = |cluster: &Cluster| {
+        eventually("the standby has all data", || cluster.status(0).matches("has all data").count() == 6);
+    };
+    await_standby(&cluster);
+    publish_to_all(cluster.node(0), QUEUES, &body);
+    await_standby(&cluster);
+    let voters: Vec<usize> = names(&placed[0]["voters"]).into_iter().map(number_of).collect();
+    voters[..2].iter().for_each(|node| cluster.kill(*node));
+    eventually("the shard is recovered", || {
+        cluster.node(voters[2]).ctl(&["recover_shard", "0", "--accept-loss"]).status.success()
+    });
+    let has_logged = |text: &str| cluster.node(5).log().contains(text);
+    let discarded = "discarded this node's state";
+    eventually("the standby has compared its log", || has_logged("kept this node's replica") || has_logged(discarded));
+    assert!(!has_logged(discarded));
+
+    (0..6).filter(|node| !voters[..2].contains(node)).for_each(|node| cluster.kill(node));
+    let (succeeded, report) = recover(&cluster, 5, &[]);
+    assert!(succeeded, "{report}");
+    cluster.start_one(5);
+    assert_all_have(cluster.node(5), QUEUES, &[body.as_str()]);
+}
+
+#[test]
 fn recovery_from_an_incomplete_standby_names_the_missing_queues() {
     let mut cluster = start(3, "");
     join_slow_standby(&mut cluster, "d");

@@ -206,7 +206,8 @@ impl Admin {
                 let severity = if node.is_standby { Severity::Warning } else { Severity::Critical };
                 problems.push(Problem { severity, ..node_down(&node.name, has_quorum) });
             } else if progress.has_all_data(node.member) == Some(false) {
-                problems.push(replication_lag(&node.name, progress.lag(node.member, true)));
+                let (lag, groups) = (progress.lag(node.member, true), progress.unacknowledged_groups(node.member));
+                problems.push(replication_lag(&node.name, lag, groups));
             }
             if node.wants_standby && !node.is_standby {
                 problems.push(voting_standby(&node.name));
@@ -337,14 +338,20 @@ fn node_down(node: &str, has_quorum: bool) -> Problem {
     }
 }
 
-fn replication_lag(node: &str, entries: Option<u64>) -> Problem {
+fn replication_lag(node: &str, entries: Option<u64>, unacknowledged_groups: usize) -> Problem {
     let amount = entries.map_or_else(|| "some".to_owned(), |entries| entries.to_string());
+    let detail = match unacknowledged_groups {
+        0 => "It has just started, or its disk or network is slow".to_owned(),
+        count => format!(
+            "It has no current copy of {count} Raft groups. Those replicas are outdated or missing, so it can also lack old messages"
+        ),
+    };
     Problem {
         kind: "replication_lag",
         severity: Severity::Warning,
         object: ("node", None, node.to_owned()),
         title: format!("Node {node} is catching up"),
-        cause: format!("It lacks {amount} committed log entries. It has just started, or its disk or network is slow"),
+        cause: format!("It lacks {amount} committed log entries. {detail}"),
         next_step: "Do not stop another node until it has all data: rabbitmqctl cluster_status".to_owned(),
         since_ms: None,
         weight: entries.unwrap_or(0),
@@ -380,7 +387,7 @@ mod tests {
         let of_kind = |kind, severity| Problem { kind, severity, ..clocks_apart("n", 2000) }.to_json();
         let mut all = [
             of_kind("backlog", Severity::Note),
-            replication_lag("n", None).to_json(),
+            replication_lag("n", None, 0).to_json(),
             of_kind("memory_alarm", Severity::Critical),
             of_kind("quorum_lost", Severity::Critical),
             node_down("n", true).to_json(),

@@ -2,14 +2,19 @@
 //!
 //! A recovery gives a group one new founder, although its former replicas can return and still form a majority among themselves.
 //! The high bits of each term are therefore the group's *epoch*, which a recovery increments. A member exchanges messages only within
-//! its epoch. A member that learns of a later epoch is *fenced*: it stops, until it becomes the founder or gives up its log.
+//! its epoch. A member that learns of a later epoch is *fenced*: it stops, until it becomes the founder, joins that epoch or
+//! gives up its log.
+//!
+//! A member may join only if the new epoch has committed its last entry. Its log is then a prefix of the new history. It keeps its log
+//! and its state until a snapshot of the new epoch replaces both.
 
 use std::time::Duration;
 
 use raft::INVALID_ID;
+use raft::eraftpb::{Message, MessageType};
 use storage::{Index, Term};
 
-use super::{Group, GroupStart};
+use super::{Group, GroupStart, Position};
 use crate::error::ClusterError;
 use crate::member::Configuration;
 
@@ -26,6 +31,26 @@ pub fn epoch_of(term: Term) -> u64 {
 /// The first term of an epoch. No leader has it.
 pub fn first_term(epoch: u64) -> Term {
     Term(epoch.min(MAX_EPOCH) << TERM_BITS)
+}
+
+/// The state of a later epoch, as its leader has announced it.
+#[derive(Clone, Debug)]
+pub struct EpochMembers {
+    /// The epoch.
+    pub epoch: u64,
+    /// A committed configuration of that epoch.
+    pub configuration: Configuration,
+    /// The index of the entry that created `configuration`.
+    pub configured_at: Index,
+}
+
+/// How a fenced member enters the new epoch.
+#[derive(Clone, Copy)]
+pub(super) enum EpochEntry<'a> {
+    /// As the only voter of this epoch.
+    Founder(u64),
+    /// As a learner.
+    Learner(&'a EpochMembers),
 }
 
 impl Group {
@@ -57,6 +82,62 @@ impl Group {
             accept_damage: false,
             force_sole_voter: true,
         };
-        Group::open_in_epoch(self.me, &self.config, &self.disk, &self.log(), &start, epoch, now).map(Some)
+        let entry = Some(EpochEntry::Founder(epoch));
+        Group::open_in_epoch(self.me, &self.config, &self.disk, &self.log(), &start, entry, now).map(Some)
+    }
+
+    /// The last entry of the log. `None` if this member has never received the group's state.
+    pub(crate) fn last_position(&self) -> Option<Position> {
+        let term = self.raft.raft.raft_log.term(self.last()).ok().filter(|term| *term > 0)?;
+        Some(Position { index: self.last(), min_term: term, max_term: term })
+    }
+
+    /// Returns this fenced member as a learner of the new epoch, which has committed the entry `verified`. `None` while it is busy, or
+    /// if the arguments are out of date.
+    ///
+    /// # Errors
+    /// As [`Group::open`].
+    pub(crate) fn as_learner(
+        &self,
+        members: &EpochMembers,
+        verified: Position,
+        now: Duration,
+    ) -> Result<Option<Group>, ClusterError> {
+        let may_join = self.fenced_by == Some(members.epoch)
+            && members.configuration.learners.contains(&self.me)
+            && self.last_position() == Some(verified)
+            && self.ack_mark().is_some();
+        if !may_join {
+            return Ok(None);
+        }
+        let applied = Index(self.emitted);
+        let start =
+            GroupStart { group: self.id, applied, bootstrap: None, accept_damage: false, force_sole_voter: false };
+        let entry = Some(EpochEntry::Learner(members));
+        let mut learner = Group::open_in_epoch(self.me, &self.config, &self.disk, &self.log(), &start, entry, now)?;
+        learner.inherited = None;
+        Ok(Some(learner))
+    }
+
+    /// Whether the log may still contain the first entry of the current epoch.
+    pub(crate) fn has_epoch_start(&self) -> bool {
+        epoch_of(Term(self.raft.raft.store().compacted().1)) < epoch_of(Term(self.term()))
+    }
+
+    /// Whether this member has joined its epoch, and has not installed a snapshot since. It cannot continue with log entries, because
+    /// an incomplete catch-up can have deleted data from its state or from the founder's.
+    pub(super) fn awaits_snapshot_of_epoch(&self) -> bool {
+        let epoch = epoch_of(Term(self.term()));
+        epoch > 0 && self.last_position().is_some_and(|last| epoch_of(Term(last.max_term)) < epoch)
+    }
+
+    /// Rejects an append as a member with an empty log does. The leader then sends a snapshot.
+    pub(super) fn request_snapshot(&mut self, append: &Message) {
+        let mut response = Message::default();
+        response.set_msg_type(MessageType::MsgAppendResponse);
+        (response.from, response.to, response.term) = (self.me.raw(), append.from, append.term);
+        (response.index, response.reject) = (append.index, true);
+        self.raft.raft.msgs.push(response);
+        self.dirty = true;
     }
 }

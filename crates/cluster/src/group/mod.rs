@@ -51,7 +51,7 @@ pub use cache::PROPOSED_TAG;
 pub(crate) use cache::{Payload, kind, payload, raft_entry, tag};
 pub use closing::{AckMark, Removal, Tombstone, has_tombstone};
 pub(crate) use disk::Disk;
-pub use epoch::{MAX_EPOCH, epoch_of, first_term};
+pub use epoch::{EpochMembers, MAX_EPOCH, epoch_of, first_term};
 pub use first_election::{AssignedReplicas, AwaitedVoters, StartRisk};
 pub(crate) use guard::MAX_NUMBER;
 pub use hard_state::fuzz_records;
@@ -370,6 +370,9 @@ impl Group {
                 self.counts.appends_received += 1;
                 self.counts.empty_appends_received += u64::from(message.entries.is_empty());
                 self.track_catch_up(&message);
+                if self.awaits_snapshot_of_epoch() {
+                    return self.request_snapshot(&message);
+                }
             }
             MessageType::MsgAppendResponse if message.reject => self.counts.appends_refused += 1,
             MessageType::MsgAppendResponse => {

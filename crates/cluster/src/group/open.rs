@@ -8,6 +8,7 @@ use storage::{GroupId, Index, Log, Operation, Term};
 use super::{
     Disk, Group, GroupCounts, cache,
     divergence::Inherited,
+    epoch::EpochEntry,
     hard_state::HardState,
     lease::{Lease, LeaseTerm},
     replica_log::ReplicaLog,
@@ -66,17 +67,17 @@ impl Group {
         start: &GroupStart,
         now: Duration,
     ) -> Result<Group, ClusterError> {
-        Self::open_in_epoch(me, config, disk, log, start, 0, now)
+        Self::open_in_epoch(me, config, disk, log, start, None, now)
     }
 
-    /// Like [`Group::open`]. A forced sole voter enters `epoch`, unless it is in that one or a later one.
+    /// Like [`Group::open`]. With an `entry`, the member enters that epoch, unless it is in that one or a later one.
     pub(super) fn open_in_epoch(
         me: MemberId,
         config: &Arc<Config>,
         disk: &Arc<Disk>,
         log: &Log,
         start: &GroupStart,
-        epoch: u64,
+        entry: Option<EpochEntry<'_>>,
         now: Duration,
     ) -> Result<Group, ClusterError> {
         let group = start.group;
@@ -111,9 +112,17 @@ impl Group {
         };
         if start.force_sole_voter {
             (hard.configuration, hard.configured_at) = (Configuration::of_voters([me]), last);
-            if hard.term < super::first_term(epoch).0 {
-                (hard.term, hard.vote) = (super::first_term(epoch).0, INVALID_ID);
+        }
+        let epoch = match entry {
+            None => 0,
+            Some(EpochEntry::Founder(epoch)) => epoch,
+            Some(EpochEntry::Learner(members)) => {
+                (hard.configuration, hard.configured_at) = (members.configuration.clone(), members.configured_at.0);
+                members.epoch
             }
+        };
+        if hard.term < super::first_term(epoch).0 {
+            (hard.term, hard.vote) = (super::first_term(epoch).0, INVALID_ID);
         }
         let mut applied = start.applied.0;
         if applied == 0 && compacted == BEGINNING {
@@ -137,7 +146,7 @@ impl Group {
             }
         }
         hard.commit = needed.min(last);
-        if is_shortened || start.force_sole_voter || is_new && !hard.configuration.is_empty() {
+        if is_shortened || start.force_sole_voter || entry.is_some() || is_new && !hard.configuration.is_empty() {
             operations.push(Operation::HardState(hard.encode()));
             writes.add(log, Write { operations, ..Write::default() }, now);
         }

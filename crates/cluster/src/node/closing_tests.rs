@@ -273,3 +273,34 @@ fn the_wait_for_former_voters_can_time_out_beside_a_newer_candidate() {
         assert_eq!(node.awaited_voters().unwrap().has_majority, commit > 0);
     }
 }
+
+#[test]
+fn a_fenced_member_keeps_its_log_until_it_installs_a_snapshot_of_the_new_epoch() {
+    let mut cluster = Cluster::new();
+    cluster.nodes.iter_mut().for_each(|node| node.fence(GROUP, 1));
+    cluster.run();
+    let last = cluster.nodes[2].last_position(GROUP).unwrap();
+    assert!(cluster.nodes[0].found_epoch(GROUP, cluster.now).unwrap());
+    cluster.nodes[0].set_members(GROUP, vec![member(0)], vec![member(2)]);
+    cluster.run();
+
+    let founder = &cluster.nodes[0];
+    let GroupView { configuration, configured_at, applied, .. } = founder.view(GROUP).unwrap();
+    let beyond = crate::Position { index: last.index + 1, ..last };
+    assert!(founder.has_committed_entry(GROUP, last) && !founder.has_committed_entry(GROUP, beyond));
+
+    let members = crate::EpochMembers { epoch: 1, configuration, configured_at };
+    assert!(!cluster.nodes[1].join_epoch(GROUP, &members, last, cluster.now).unwrap(), "it is not a learner");
+    assert!(!cluster.nodes[2].join_epoch(GROUP, &members, beyond, cluster.now).unwrap());
+    assert!(cluster.nodes[2].join_epoch(GROUP, &members, last, cluster.now).unwrap());
+    assert_eq!(cluster.nodes[2].last_position(GROUP), Some(last));
+    cluster.run();
+    let view = cluster.nodes[2].view(GROUP).unwrap();
+    assert!(view.compacted >= applied && view.leader == Some(member(0)), "{view:?}");
+    assert_eq!(view.configuration, members.configuration);
+
+    let founder = &mut cluster.nodes[0];
+    founder.record_term_starts();
+    assert_eq!(founder.compact(GROUP, applied, cluster.now), applied);
+    assert!(founder.has_committed_entry(GROUP, last), "the proof outlasts a compaction");
+}

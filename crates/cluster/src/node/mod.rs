@@ -257,11 +257,40 @@ impl Node {
         let Some(founder) = self.group_mut(group).map(|it| it.as_founder(now)).transpose()?.flatten() else {
             return Ok(false);
         };
-        self.drop_receiving(group);
-        self.release_offer(group);
-        self.remove_group(group);
-        self.groups.insert(group, Mutex::new(founder));
+        self.replace_group(group, founder);
         Ok(true)
+    }
+
+    /// The last entry of a group's log. `None` if this node has never received the group's state.
+    pub fn last_position(&self, group: GroupId) -> Option<crate::Position> {
+        self.groups.get(&group)?.lock().last_position()
+    }
+
+    /// Makes a fenced member a learner of the new epoch, with its log and its state. A member of that epoch must have confirmed that
+    /// it [has committed](Node::has_committed_entry) `verified`, the last entry of the log. Returns `false` while the group is busy, or
+    /// if the arguments are out of date.
+    ///
+    /// # Errors
+    /// As [`Node::open`].
+    pub fn join_epoch(
+        &mut self,
+        group: GroupId,
+        members: &crate::EpochMembers,
+        verified: crate::Position,
+        now: Duration,
+    ) -> Result<bool, ClusterError> {
+        let learner = self.group_mut(group).map(|it| it.as_learner(members, verified, now)).transpose()?.flatten();
+        let Some(learner) = learner else { return Ok(false) };
+        self.replace_group(group, learner);
+        self.outputs.events.push((group, Event::Members(members.configuration.clone())));
+        Ok(true)
+    }
+
+    fn replace_group(&mut self, id: GroupId, group: Group) {
+        self.drop_receiving(id);
+        self.release_offer(id);
+        self.remove_group(id);
+        self.groups.insert(id, Mutex::new(group));
     }
 
     fn remove_group(&mut self, group: GroupId) {
@@ -356,12 +385,14 @@ impl Node {
         self.with_group(group, |group, _| group.superseded_saved(is_saved));
     }
 
-    /// Records the current term of each group that has a disconnected member. Returns all recorded terms, for the application to store.
+    /// Records the current term of each group that has a disconnected member, or whose former members may still join its epoch.
+    /// Returns all recorded terms, for the application to store.
     pub fn record_term_starts(&self) -> Vec<(GroupId, crate::TermStart)> {
         let mut starts = Vec::new();
         for (&id, group) in &self.groups {
             let mut group = group.lock();
-            if group.configuration().members().iter().any(|&member| member != self.me && !self.peers.is_up(member)) {
+            let is_disconnected = |&member: &MemberId| member != self.me && !self.peers.is_up(member);
+            if group.has_epoch_start() || group.configuration().members().iter().any(is_disconnected) {
                 group.record_term_start();
             }
             starts.extend(group.term_starts().iter().map(|&start| (id, start)));

@@ -295,7 +295,10 @@ impl Node {
         now: Duration,
     ) {
         let Some(member) = self.groups.get(&group).filter(|it| it.lock().is_of_own_epoch(term)) else { return };
-        if !configuration.contains(self.me) || member.lock().removal_index().is_some_and(|it| snapshot.index.0 < it) {
+        // A founder that is still applying its log can offer a snapshot of the previous epoch. A refusal makes it offer a newer one.
+        let is_outdated = group::epoch_of(snapshot.term) < group::epoch_of(Term(term))
+            || member.lock().removal_index().is_some_and(|it| snapshot.index.0 < it);
+        if is_outdated || !configuration.contains(self.me) {
             return self.send_refusal(group, snapshot);
         }
         let checked = member.lock().check_snapshot_history(snapshot, term);

@@ -4,11 +4,13 @@
 //! |---|---|
 //! | Request | The group (u32) |
 //! | Response | The leader's term and commit index (u64 each), or nothing if the removal is not confirmed |
+//! | Request of a fenced replica | The group (u32), the new epoch, and the index and the term of the replica's last entry (u64 each) |
+//! | Response | The byte 1 if the responder has committed that entry in that epoch. Any other response proves nothing. |
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use cluster::{MemberId, Removal, Tombstone};
+use cluster::{MemberId, Position, Removal, Tombstone, epoch_of};
 use inboxes::FeatureLevel;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
@@ -20,6 +22,9 @@ use crate::wire::PeerRequest;
 
 /// The pause before a tombstone is written again, after the log has refused it.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The response that lets a fenced replica keep its data. Earlier releases never send it.
+const ENTRY_IS_COMMITTED: &[u8] = &[1];
 
 /// The tombstones that are being written. A closed group has no other write in progress.
 #[derive(Default)]
@@ -72,6 +77,37 @@ impl GroupHandle {
         Some(self.closed(tombstone))
     }
 
+    /// The last entry of the local log. `None` if this node has never received the group's state.
+    pub fn last_position(&self) -> Option<Position> {
+        self.groups.inspect(|node| node.last_position(self.id)).flatten()
+    }
+
+    /// Whether `leader` or a connected voter proves that `epoch` has committed an entry. Often only the founder can, because the others
+    /// began with a snapshot. Returns `None` if there is no proof and one of them has not responded.
+    pub async fn is_committed_in_epoch(
+        &self,
+        epoch: u64,
+        entry: Position,
+        leader: MemberId,
+        voters: &[MemberId],
+    ) -> Option<bool> {
+        let peers = &self.groups.peers;
+        let numbers = [epoch, entry.index, entry.max_term].into_iter().flat_map(u64::to_le_bytes);
+        let body: Bytes = self.id.0.to_le_bytes().into_iter().chain(numbers).collect();
+        let mut members = voters.to_vec();
+        members.retain(|voter| *voter != leader && peers.connected().contains(voter));
+        members.insert(0, leader);
+        let mut have_all_responded = true;
+        for member in members {
+            match peers.request_data(member, PeerRequest::Removal(body.clone()), peers.election_timeout()).await {
+                Some(response) if response == ENTRY_IS_COMMITTED => return Some(true),
+                Some(_) => {}
+                None => have_all_responded = false,
+            }
+        }
+        have_all_responded.then_some(false)
+    }
+
     /// Stops a group that a later epoch has fenced. Returns `None` while it is busy.
     pub fn close_fenced(&self) -> Option<ClosedGroup> {
         Some(self.closed(self.with_node(|node, _| node.close_fenced_group(self.id))??))
@@ -85,7 +121,16 @@ impl GroupHandle {
 
 /// Responds to the body of a removal request.
 pub(crate) fn removal_response(groups: &Groups, from: MemberId, request: &[u8]) -> Bytes {
-    let group = request.first_chunk().map(|bytes| GroupId(u32::from_le_bytes(*bytes)));
-    let removal = groups.inspect(|node| node.removal_of(group?, from)).flatten();
+    let Some((group, rest)) = request.split_first_chunk::<4>() else { return Bytes::new() };
+    let group = GroupId(u32::from_le_bytes(*group));
+    if let (&[epoch, index, term], []) = rest.as_chunks::<8>() {
+        let [epoch, index, term] = [epoch, index, term].map(u64::from_le_bytes);
+        let entry = Position { index, min_term: term, max_term: term };
+        let is_committed = groups.inspect(|node| {
+            node.view(group).is_some_and(|view| epoch_of(view.term) == epoch) && node.has_committed_entry(group, entry)
+        });
+        return if is_committed == Some(true) { Bytes::from_static(ENTRY_IS_COMMITTED) } else { Bytes::new() };
+    }
+    let removal = groups.inspect(|node| node.removal_of(group, from)).flatten();
     removal.into_iter().flat_map(|it| [it.term.0, it.index.0]).flat_map(u64::to_le_bytes).collect()
 }

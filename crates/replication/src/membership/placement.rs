@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::placement::{Assignment, Rules};
-use cluster::{ClusterError, Configuration, GroupStart, MemberId};
+use cluster::{ClusterError, Configuration, EpochMembers, GroupStart, MemberId, Position};
 use durable::{METADATA, group_shard, shard_group};
 use inboxes::{FeatureLevel, ShardInput};
 use metadata::NodeRecord;
@@ -128,12 +128,27 @@ impl Membership {
     /// # Errors
     /// The stored state is corrupt.
     pub fn found_epoch(&self, shard: ShardId) -> Result<bool, ClusterError> {
-        let is_founded = self.groups.with_node(|node, now| node.found_epoch(shard_group(shard), now)).transpose()?;
+        self.enter_epoch(|node, now| node.found_epoch(shard_group(shard), now))
+    }
+
+    /// Makes this node's fenced replica a learner of a shard's new epoch. See [`cluster::Node::join_epoch`].
+    ///
+    /// # Errors
+    /// The stored state is corrupt.
+    pub fn join_epoch(&self, shard: ShardId, members: &EpochMembers, verified: Position) -> Result<bool, ClusterError> {
+        self.enter_epoch(|node, now| node.join_epoch(shard_group(shard), members, verified, now))
+    }
+
+    fn enter_epoch(
+        &self,
+        enter: impl FnOnce(&mut cluster::Node, Duration) -> Result<bool, ClusterError>,
+    ) -> Result<bool, ClusterError> {
+        let has_entered = self.groups.with_node(enter).transpose()?;
         // A later recovery may have been applied meanwhile.
         self.fence_groups();
         self.groups.reschedule_tick();
         self.update_placement();
-        Ok(is_founded == Some(true))
+        Ok(has_entered == Some(true))
     }
 
     /// The members of a group, as far as this node knows them. Without a replica or an announcement, they are the assigned ones. The

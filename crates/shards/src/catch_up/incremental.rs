@@ -12,7 +12,7 @@ use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use cluster::SnapshotId;
+use cluster::{SnapshotId, epoch_of};
 use durable::catch_up::{self, Fetched};
 use durable::shared_copy::{CopyBatch, Identity, SharedCopy};
 use durable::stored::Span;
@@ -28,7 +28,7 @@ use super::manifest::Manifest;
 use super::space::DiskSpace;
 use super::{Follower, Transfers};
 use crate::context::{ShardContext, blocking};
-use crate::fetch::{Batch, Fetcher, OwnCopy, Remaining};
+use crate::fetch::{Batch, Fetcher, OwnCopy, Remaining, replica_epoch};
 use crate::replica_snapshot::{Restored, checkpoint_path};
 use crate::replica_state::ReplicaState;
 use crate::streams::states::{StreamStates, prepend_states};
@@ -156,8 +156,10 @@ impl CatchUp {
         }
     }
 
+    /// A replica that has joined a later epoch fetches from another history, even before its task has cancelled this catch-up.
     fn is_wanted(&self) -> bool {
         self.wanted.has_changed().is_ok()
+            && replica_epoch(&self.context, self.shard_id) == Some(epoch_of(self.snapshot.term))
     }
 
     /// Whether fetched data is wanted, and has the same history as the stored data.
