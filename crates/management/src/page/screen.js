@@ -121,7 +121,7 @@ export class Screen {
     return [h('h1', { tabindex: -1 }, this.page.title(this)), !this.problem && h('p', { class: 'empty' }, 'Loading …')];
   }
 
-  /** The banner of every page while the serving node has no majority. */
+  /** The banner of every page while the metadata or a shard has no majority. */
   outage() {
     const { has_quorum: hasQuorum, serving_node: node, nodes, running_nodes: reachable } = this.status();
     if (hasQuorum !== false) return null;
@@ -129,7 +129,7 @@ export class Screen {
       'p',
       { class: 'banner', role: 'alert', key: 'outage' },
       h('strong', null, `Node ${node} has no majority: it can reach ${reachable} of ${nodes} nodes.`),
-      ' Its clients cannot use durable queues, and its figures and lists are incomplete. Start the stopped nodes or repair the network. ',
+      ' Its clients cannot use the durable queues of the affected shards, and its figures and lists can be incomplete. Start the stopped nodes or repair the network. ',
       h('a', { href: '#/problems' }, 'View problems'),
     );
   }
