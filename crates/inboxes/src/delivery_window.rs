@@ -154,11 +154,6 @@ impl ConnectionHandle {
         self.schedule.has_waiters.load(Ordering::SeqCst)
     }
 
-    /// The number of registered waiters.
-    pub fn waiter_count(&self) -> usize {
-        self.schedule.waiters.lock().order.len()
-    }
-
     /// Removes the waiters that the caller must resume now, and moves the horizon so that they share one window.
     pub fn take_wave(&self) -> Vec<Waiter> {
         let mut waiters = self.schedule.waiters.lock();

@@ -21,9 +21,6 @@ use crate::context::ShardContext;
 
 /// The window positions that a connection may keep beyond twice the number of its consumers. The surplus belongs to ended consumers.
 const SPARE_POSITIONS: usize = 16;
-/// The most delivery windows that a shard has in flight for one connection of another node. This bounds the deliveries that wait on
-/// that node for a stalled client. Together they are as large as the shard's backlog for the node, which admits no more at once.
-const MAX_REMOTE_WINDOWS: usize = 8;
 
 /// The connections that a shard serves.
 pub(crate) struct ShardConnections {
@@ -297,37 +294,20 @@ impl ShardConnections {
 
     /// A forwarder reports that a connection has taken deliveries of this cost. Serves the consumers that waited for that.
     ///
-    /// Each busy consumer adds one window, as it would in a shard of its own. The connection's node does not delay other consumers
-    /// while a report is in flight. With one window per round trip, the consumers of this shard would fall behind them.
-    ///
     /// Afterwards, either enough is outstanding for another report to follow, or nothing waits and only a full window parks a consumer.
     pub(crate) fn taken(&mut self, connection: u64, cost: u64, shard: &mut Shard, effects: &mut Vec<Effect>) {
         let Some(Client { handle, remote: Some(_), .. }) = self.connections.get(&connection) else { return };
         let handle = Arc::clone(handle);
         // The report is not trusted to stay within what is outstanding.
         handle.release(usize::try_from(cost).unwrap_or(usize::MAX).min(handle.outstanding.load(Ordering::Relaxed)));
-        // The additional windows are subtracted from the outstanding cost during this call, so that `admit` needs no variable limit.
-        let mut extension = 0;
-        loop {
-            while handle.is_wave_due() {
-                for waiter in handle.take_wave() {
-                    if let Waiter::Consumer(local) = waiter {
-                        self.resume_remote(ConsumerId { connection, local }, shard, effects);
-                    }
+        while handle.is_wave_due() {
+            for waiter in handle.take_wave() {
+                if let Waiter::Consumer(local) = waiter {
+                    self.resume_remote(ConsumerId { connection, local }, shard, effects);
                 }
-                shard.deliver(self, effects);
             }
-            // A consumer that has emptied its queue no longer waits, so it adds no window for the others.
-            let windows = handle.waiter_count().clamp(1, MAX_REMOTE_WINDOWS);
-            let max_extension = (windows - 1) * ConnectionHandle::OUTSTANDING_HIGH;
-            let step = max_extension.saturating_sub(extension).min(handle.outstanding.load(Ordering::Relaxed));
-            if step == 0 {
-                break;
-            }
-            handle.release(step);
-            extension += step;
+            shard.deliver(self, effects);
         }
-        handle.outstanding.fetch_add(extension, Ordering::Relaxed);
         handle.clear_horizon_if_idle();
     }
 
@@ -544,44 +524,6 @@ mod tests {
         assert!(shard.must_wait(&get(1), &mut connections, &mut effects));
         drop(connections.backlogs.take_claims(&Arc::default()));
         assert!(connections.may_get(2));
-    }
-
-    #[test]
-    fn a_report_admits_one_window_per_busy_consumer_up_to_a_limit() {
-        const BYTES: u32 = 30_000;
-        const COST: usize = BYTES as usize + ConnectionHandle::DELIVERY_OVERHEAD;
-        const WINDOW: usize = ConnectionHandle::OUTSTANDING_HIGH;
-        for (busy, idle, windows) in [(1, 0, 1), (1, 4, 1), (5, 0, 5), (20, 0, MAX_REMOTE_WINDOWS)] {
-            let (mut connections, mut shard) = (ShardConnections::new(Disk::Remote), Shard::new());
-            let (mut ops, mut effects) = (Vec::new(), Vec::new());
-            shard.set_time((1, 1));
-            connections.register_forwarded(member(2), CONNECTION);
-            for local in 1..=busy + idle {
-                let (queue, consumer) = (QueueId(u64::from(local)), ConsumerId { local, ..CONSUMER });
-                connections.set_remote_consumer(consumer, Some(queue));
-                ops.push(Op::Create { queue, settings: queue::Settings::default() });
-                ops.push(Op::Attach { queue, consumer, spec: queue::ConsumerSpec::default(), token: None });
-                let message =
-                    queue::MessageRef { buffer: 0, start: 0, len: BYTES, envelope_bytes: 2, properties_bytes: 2 };
-                let enqueue = Op::Enqueue(queue::Enqueue::plain(queue::Targets::One(queue), message));
-                ops.extend(std::iter::repeat_n(enqueue, if local <= busy { 100 } else { 1 }));
-            }
-            let batch = queue::Batch { buffers: vec![vec![0; BYTES as usize].into()], ..batch(1, ops) };
-            shard.apply(batch, &mut connections, &mut effects);
-            shard.deliver(&mut connections, &mut effects);
-            let reported = deliveries(&effects) * COST;
-            effects.clear();
-            // The repeated reports free nothing. They must not extend the window further, although the backlog has room.
-            for cost in [reported, 0, 0] {
-                drop(connections.backlogs.take_claims(&Arc::default()));
-                connections.serve_backlog_waiters(&mut shard, &mut effects);
-                connections.taken(CONNECTION, cost as u64, &mut shard, &mut effects);
-            }
-            let in_flight = deliveries(&effects) * COST;
-            let expected = windows * WINDOW - ConnectionHandle::OUTSTANDING_LOW..windows * WINDOW + COST;
-            assert!(expected.contains(&in_flight), "{in_flight} bytes for {busy} busy and {idle} idle consumers");
-            assert_eq!(connections.connections[&CONNECTION].handle.outstanding.load(Ordering::Relaxed), in_flight);
-        }
     }
 
     #[test]
