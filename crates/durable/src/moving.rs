@@ -504,6 +504,28 @@ mod tests {
     }
 
     #[test]
+    fn a_copy_remembers_a_limited_number_of_bodies() {
+        let dir = tempfile::tempdir().unwrap();
+        let (_store, reader) = open(dir.path());
+        let identity = |queue, sequence: u64| {
+            let location = storage::Location { file: FileId::log(FileNumber(1)), offset: 0, length: 8 };
+            let body = BodyId { origin: Origin::default(), location, enqueued_at_ms: sequence };
+            Identity { queue: QueueId(queue), sequence, body }
+        };
+        let message = |sequence: u64| {
+            let body = sequence.to_le_bytes().to_vec().into();
+            NewMessage { queue: QueueKey(0), sequence, body, starts_run: false }
+        };
+        let limit = storage::MAX_SHARED_BODIES as u64;
+        let batch =
+            |queue, messages| CopyBatch { messages, identities: (0..=limit).map(|it| identity(queue, it)).collect() };
+        let mut copy = SharedCopy::new(&reader, true);
+        copy.add(batch(0, (0..=limit).map(message).collect()), |_, _| false).unwrap();
+        let wanted = Span { queue: QueueId(1), first: 0, end: limit + 1 };
+        assert_eq!(copy.to_read(&batch(1, Vec::new()), &[wanted]), [Span { first: limit, ..wanted }]);
+    }
+
+    #[test]
     fn scattered_messages_of_one_chunk_need_one_read() {
         let file = FileId::log(FileNumber(1)).to_raw();
         let chunk = Chunk { file, length: MESSAGE_BYTES, count: 2000, bytes: MESSAGE_BYTES, ..Chunk::default() };

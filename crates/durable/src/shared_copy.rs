@@ -9,7 +9,9 @@ use std::collections::hash_map::Entry;
 use bytes::Bytes;
 use queue::{ChunkKind, QueueId};
 use rustc_hash::{FxHashMap, FxHashSet};
-use storage::{FileId, FileKind, Location, NewMessage, QueueKey, Run, SegmentBuilder, StorageError, StoredBody};
+use storage::{
+    FileId, FileKind, Location, MAX_SHARED_BODIES, NewMessage, QueueKey, Run, SegmentBuilder, StorageError, StoredBody,
+};
 
 use crate::entry_reading::{location, read_references};
 use crate::reader::Reader;
@@ -116,7 +118,7 @@ impl CopyBatch {
     }
 }
 
-/// Writes batches to a new segment, and remembers the identity of each body that it has written. The bodies do not stay in memory.
+/// Writes batches to a new segment, and remembers the identities of the first [`MAX_SHARED_BODIES`] bodies. The bodies do not stay in memory.
 #[derive(Debug)]
 pub struct SharedCopy {
     output: SegmentBuilder,
@@ -204,7 +206,11 @@ impl SharedCopy {
                 let body = body.expect("an available message has a body").clone();
                 self.output.add(&NewMessage { queue, sequence, body, starts_run })?
             };
-            self.written.extend(identities.iter().map(|it| (it.body, stored)));
+            for identity in identities {
+                if self.written.len() < MAX_SHARED_BODIES || self.written.contains_key(&identity.body) {
+                    self.written.insert(identity.body, stored);
+                }
+            }
         }
         Ok(())
     }

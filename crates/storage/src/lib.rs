@@ -63,8 +63,8 @@ pub use log::{
 };
 pub use pinned_dir::{check_data_dir, pin_data_dir, pin_directory};
 pub use segment::{
-    Alive, HEAD_BYTES, IndexRun, Message, NewMessage, RUN_BYTES, Run, SegmentBuilder, SegmentOptions, Segments,
-    SegmentsRecovered, StoredBody, Survivor, Survivors,
+    Alive, HEAD_BYTES, IndexRun, MAX_SHARED_BODIES, Message, NewMessage, RUN_BYTES, Run, SegmentBuilder,
+    SegmentOptions, Segments, SegmentsRecovered, StoredBody, Survivor, Survivors,
 };
 pub use sharing::Sharing;
 pub use sim_fs::{SECTOR_BYTES, SimFault, SimFs};

@@ -15,6 +15,10 @@ use crate::{
     types::{GroupId, QueueKey},
 };
 
+/// The most bodies that one copy remembers in order to share them. That covers a file of messages of 1 KiB, and takes a few megabytes.
+/// A file can have a million smaller messages. The later ones are stored once for each queue.
+pub const MAX_SHARED_BODIES: usize = 100_000;
+
 /// A 128-bit keyed hash that identifies a body, so that earlier bodies need not stay in memory.
 type Digest = [u64; 2];
 
@@ -56,7 +60,9 @@ impl SegmentBuilder {
             return Ok(stored);
         }
         let stored = self.output.add(queue, sequence, [&[], body], starts_run)?;
-        self.bodies.insert(digest, (queue, stored));
+        if self.bodies.len() < MAX_SHARED_BODIES {
+            self.bodies.insert(digest, (queue, stored));
+        }
         self.body_bytes += body.len() as u64;
         Ok(stored)
     }

@@ -40,7 +40,7 @@ use crate::{
     types::{GroupId, QueueKey, SegmentNumber},
 };
 
-pub use builder::SegmentBuilder;
+pub use builder::{MAX_SHARED_BODIES, SegmentBuilder};
 pub use copy_out::{HEAD_BYTES, Survivor, Survivors};
 pub use format::IndexRun;
 pub use output::{RUN_BYTES, StoredBody};
