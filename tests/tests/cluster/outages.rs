@@ -53,10 +53,15 @@ fn a_consumer_without_acknowledgements_gets_everything_though_its_node_has_stall
             std::thread::sleep(STALLED);
         });
         publish_all(MESSAGES);
-        for number in 0..2 * MESSAGES {
+        let mut next = 0;
+        while next < 2 * MESSAGES {
             let message = consumer.delivery();
-            let found = message.text().split(' ').next().expect("a number").to_owned();
-            assert_eq!(found, number.to_string(), "{queue}");
+            let found: usize = message.text().split(' ').next().and_then(|it| it.parse().ok()).expect("a number");
+            // An election on a busy machine repeats the deliveries whose removal was not committed.
+            if !(message.method.redelivered && found < next) {
+                assert_eq!(found, next, "{queue}");
+                next += 1;
+            }
         }
     }
 }
