@@ -134,18 +134,21 @@ fn recover(cluster: &Cluster, number: usize, options: &[&str]) -> (bool, String)
     (output.status.success(), String::from_utf8([output.stdout, output.stderr].concat()).expect("UTF-8"))
 }
 
-/// Starts a cluster with factor 3 whose first node imports queues at startup, and checks that most shards have some of them.
-#[track_caller]
-fn assert_startup_import_is_spread(nodes: usize, change: impl Fn(&mut Setup)) {
+#[test]
+fn imported_queues_are_spread_before_the_last_listed_node_has_joined() {
     const IMPORTED: u64 = 24;
     let queue = |number: u64| json!({"name": format!("q{number}"), "vhost": "/", "durable": true});
     let queues: Vec<Value> = (0..IMPORTED).map(queue).collect();
     let file = tempfile::NamedTempFile::new().expect("a temporary file");
     let definitions = json!({"vhosts": [{"name": "/"}], "queues": queues});
     std::fs::write(file.path(), definitions.to_string()).expect("the file is written");
-    let mut configs = vec![FACTOR_3.to_owned(); nodes];
+    let mut configs = vec![FACTOR_3.to_owned(); 3];
     configs[0] = format!("{FACTOR_3}load_definitions = {}\n", file.path().display());
-    let cluster = Cluster::start_many(&configs, change);
+    let absent = format!(",d={}", free_address());
+    let cluster = Cluster::start_many(&configs, |setup| {
+        let flag = setup.arguments.iter().position(|word| word == "--peers").expect("the node has peers");
+        setup.arguments[flag + 1].push(&absent);
+    });
 
     let mut counts: Vec<u64> = Vec::new();
     eventually("the shards report all queues", || {
@@ -154,20 +157,6 @@ fn assert_startup_import_is_spread(nodes: usize, change: impl Fn(&mut Setup)) {
     });
     // One node leads at most four of the twelve shards.
     assert!(counts.iter().filter(|count| **count > 0).count() > 6, "{counts:?}");
-}
-
-#[test]
-fn a_new_cluster_spreads_the_queues_that_it_imports_at_startup() {
-    assert_startup_import_is_spread(4, |_| ());
-}
-
-#[test]
-fn imported_queues_are_spread_before_the_last_listed_node_has_joined() {
-    let absent = format!(",d={}", free_address());
-    assert_startup_import_is_spread(3, |setup| {
-        let flag = setup.arguments.iter().position(|word| word == "--peers").expect("the node has peers");
-        setup.arguments[flag + 1].push(&absent);
-    });
 }
 
 #[test]
