@@ -9,6 +9,7 @@ use warrenmq_tests::methods::{queue_bind, queue_declare, queue_delete};
 use warrenmq_tests::{Http, Node, Wire, With, eventually};
 
 const SMALL_LOG: &str = "message_log.file_size = 1MiB\n";
+const METRICS: &str = "prometheus.tcp.ip = 127.0.0.1\nprometheus.tcp.port = 0\n";
 const QUEUES: usize = 120;
 const MESSAGES: usize = 10;
 const BODY_BYTES: usize = 20_000;
@@ -86,9 +87,7 @@ fn a_backlog_from_before_a_restart_is_compacted_once_for_each_shard() {
 #[test]
 fn every_replica_compacts_and_fetches_a_backlog_once_for_each_shard() {
     // The rate limit spreads the responses of a shard over several checkpoints, as a large backlog does.
-    let mut cluster = Cluster::start_with(&format!(
-        "{SMALL_LOG}catch_up.max_rate = 4MiB\nprometheus.tcp.ip = 127.0.0.1\nprometheus.tcp.port = 0\n"
-    ));
+    let mut cluster = Cluster::start_with(&format!("{SMALL_LOG}catch_up.max_rate = 4MiB\n{METRICS}"));
     publish_backlog(cluster.node(0));
     pass_traffic(cluster.node(0));
     cluster.nodes().into_iter().for_each(await_compaction);
@@ -107,4 +106,26 @@ fn every_replica_compacts_and_fetches_a_backlog_once_for_each_shard() {
     // The new replicas take over a part of the shards.
     cluster.kill(0);
     assert_backlog(cluster.node(2), 0..QUEUES);
+}
+
+#[test]
+fn a_catch_up_keeps_its_shared_messages_while_the_leader_is_disconnected() {
+    // The rate limit delays each shard's messages for most of a second after they have arrived.
+    let config = format!("{SMALL_LOG}catch_up.max_rate = 256KiB\n{METRICS}");
+    let (mut cluster, links) = Cluster::start_with_proxies(&config, |_| {});
+    publish_backlog(cluster.node(0));
+    pass_traffic(cluster.node(0));
+    cluster.nodes().into_iter().for_each(await_compaction);
+
+    cluster.kill(2);
+    cluster.lose_disk(2);
+    cluster.start_missing();
+    let node = cluster.node(2);
+    eventually("the catch-up has fetched messages", || received_bytes(node) >= (MESSAGES * BODY_BYTES) as u64);
+    [0, 1].into_iter().for_each(|peer| links.sever(2, peer));
+    eventually("the node notices the network partition", || !node.ctl(&["check_readiness"]).status.success());
+    links.unblock(&[(2, 0), (0, 2), (2, 1), (1, 2)]);
+    cluster.is_whole();
+    let (received, stored) = (received_bytes(node), segment_bytes(node));
+    assert!(received < stored + (MESSAGES * BODY_BYTES / 2) as u64, "{received} bytes received, {stored} stored");
 }

@@ -168,6 +168,18 @@ impl CatchUp {
         self.is_wanted() && incarnation.is_some() && incarnation == self.verified_incarnation
     }
 
+    /// As [`Self::may_store`], but waits while the leader is disconnected. A copy of shared messages would otherwise fetch its bodies
+    /// again after each connection reset.
+    async fn may_continue(&mut self) -> Result<bool, StorageError> {
+        loop {
+            match self.context.peers().incarnation_of(self.snapshot.maker) {
+                _ if !self.is_wanted() => return Ok(false),
+                Some(incarnation) => return Ok(self.verified_incarnation == Some(incarnation)),
+                None => self.wait_for_source().await?,
+            }
+        }
+    }
+
     /// Deletes the uncounted segments and the staged chunks that may belong to another history than the leader's.
     async fn verify(&mut self) -> Result<(), StorageError> {
         let Some(incarnation) = self.context.peers().incarnation_of(self.snapshot.maker) else {
@@ -332,7 +344,7 @@ impl CatchUp {
     async fn fetch_shared_file(&mut self, mut spans: Remaining) -> Result<Vec<Span>, StorageError> {
         let (context, mut unidentified) = (Arc::clone(&self.context), Vec::<Span>::new());
         let mut copy = SharedCopy::new(&self.reader, true);
-        while !spans.is_empty() && self.may_store() {
+        while !spans.is_empty() && self.may_continue().await? {
             let permit = context.integrity().catch_up_requests.acquire().await;
             let Some((covered, identities)) = self.fetcher.identities(&mut spans).await else {
                 drop(permit);
@@ -374,7 +386,7 @@ impl CatchUp {
             let mut to_read = Remaining::new(copy.to_read(&batch, &wanted));
             if to_read.is_empty() {
                 self.remaining_bytes = remaining_bytes;
-                return Ok(self.may_store().then_some(batch));
+                return Ok(self.may_continue().await?.then_some(batch));
             }
             while !to_read.is_empty() {
                 let Some(fetched) = self.fetch_batch(&mut to_read, bytes).await? else { return Ok(None) };
@@ -406,7 +418,7 @@ impl CatchUp {
         unwritten_bytes: usize,
     ) -> Result<Option<Batch>, StorageError> {
         let context = Arc::clone(&self.context);
-        while self.may_store() {
+        while self.may_continue().await? {
             if !self.space.make_room(unwritten_bytes as u64).await? {
                 continue;
             }
@@ -416,11 +428,9 @@ impl CatchUp {
                 self.wait_for_source().await?;
                 continue;
             };
-            if !self.may_store() {
-                break;
-            }
             self.count(batch.bytes() as u64).await;
-            return Ok(Some(batch));
+            drop(permit);
+            return Ok(self.may_continue().await?.then_some(batch));
         }
         Ok(None)
     }
