@@ -115,7 +115,7 @@ impl ShardManager {
     }
 
     /// Joins the new epoch with the replica's data, or discards that data if it may belong to another history. The replica stays fenced
-    /// until the leader has added this node and has responded. Returns whether the step is done.
+    /// until the leader has added this node and the other members have responded. Returns whether the step is done.
     async fn join_epoch(&self) -> Result<bool, ClusterError> {
         let (shard, me, membership) = (self.shard, self.shards.peers().me(), self.shards.membership());
         let (group, epoch) = (self.shards.groups().handle(shard_group(shard)), membership.epoch(shard));
@@ -128,8 +128,10 @@ impl ShardManager {
         if !configuration.learners.contains(&me) {
             return Ok(self.discard().await);
         }
-        let is_prefix = group.is_committed_in_epoch(epoch, last, current.leader, &configuration.voters).await;
-        match is_prefix {
+        // The founder can be restarting, or be a learner again. Only a member that is lost does not delay the decision.
+        let (mut members, lost) = (configuration.members(), membership.lost_members());
+        members.retain(|member| *member != me && (*member == current.leader || !lost.contains(member)));
+        match group.is_committed_in_epoch(epoch, last, &members).await {
             None => Ok(false),
             Some(false) => Ok(self.discard().await),
             Some(true) => {

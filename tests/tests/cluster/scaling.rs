@@ -840,6 +840,35 @@ fn a_standby_keeps_its_copy_of_a_recovered_shard_until_it_has_caught_up() {
 }
 
 #[test]
+fn a_returning_standby_waits_for_the_founder_of_a_recovered_shard() {
+    let mut cluster = start(5, FACTOR_3);
+    let placed = await_placement(cluster.node(0), "abcde", 3);
+    join(&mut cluster, "f", "cluster.standby = true\n", 0);
+    publish_to_all(cluster.node(0), QUEUES, "first");
+    eventually("the standby has all data", || cluster.status(0).matches("has all data").count() == 6);
+    let voters: Vec<usize> = names(&placed[0]["voters"]).into_iter().map(number_of).collect();
+    let (lost, founder) = (&voters[..2], voters[2]);
+    [5, lost[0], lost[1]].into_iter().for_each(|node| cluster.kill(node));
+    eventually("the shard is recovered", || {
+        cluster.node(founder).ctl(&["recover_shard", "0", "--accept-loss"]).status.success()
+    });
+    lost.iter().for_each(|node| cluster.start_one(*node));
+    await_placement(cluster.node(founder), "abcde", 3);
+
+    // The other voters began the new epoch with a snapshot, so they cannot prove the standby's last entry.
+    cluster.kill(founder);
+    cluster.start_one(5);
+    eventually("the standby knows the new leader", || {
+        leader_of(&shards(cluster.node(5))[0]).is_some_and(|leader| leader != founder)
+    });
+    cluster.start_one(founder);
+    let has_logged = |text: &str| cluster.node(5).log().contains(text);
+    let discarded = "discarded this node's state";
+    eventually("the standby has compared its log", || has_logged("kept this node's replica") || has_logged(discarded));
+    assert!(!has_logged(discarded));
+}
+
+#[test]
 fn recovery_from_an_incomplete_standby_names_the_missing_queues() {
     let mut cluster = start(3, "");
     join_slow_standby(&mut cluster, "d");

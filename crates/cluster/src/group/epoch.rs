@@ -82,8 +82,15 @@ impl Group {
             accept_damage: false,
             force_sole_voter: true,
         };
-        let entry = Some(EpochEntry::Founder(epoch));
-        Group::open_in_epoch(self.me, &self.config, &self.disk, &self.log(), &start, entry, now).map(Some)
+        self.enter_epoch(&start, EpochEntry::Founder(epoch), now).map(Some)
+    }
+
+    /// Reopens this member in a new epoch. It keeps its term starts, which prove the compacted entries of an absent member.
+    fn enter_epoch(&self, start: &GroupStart, entry: EpochEntry<'_>, now: Duration) -> Result<Group, ClusterError> {
+        let mut entered =
+            Group::open_in_epoch(self.me, &self.config, &self.disk, &self.log(), start, Some(entry), now)?;
+        entered.term_starts.clone_from(&self.term_starts);
+        Ok(entered)
     }
 
     /// The last entry of the log. `None` if this member has never received the group's state.
@@ -113,10 +120,7 @@ impl Group {
         let applied = Index(self.emitted);
         let start =
             GroupStart { group: self.id, applied, bootstrap: None, accept_damage: false, force_sole_voter: false };
-        let entry = Some(EpochEntry::Learner(members));
-        let mut learner = Group::open_in_epoch(self.me, &self.config, &self.disk, &self.log(), &start, entry, now)?;
-        learner.inherited = None;
-        Ok(Some(learner))
+        self.enter_epoch(&start, EpochEntry::Learner(members), now).map(Some)
     }
 
     /// Whether the log may still contain the first entry of the current epoch.

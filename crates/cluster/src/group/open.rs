@@ -208,6 +208,10 @@ impl Group {
             opened.no_votes_until = now;
             opened.campaign_at = Some(now);
         }
+        if opened.configuration().learners.contains(&me) && opened.awaits_snapshot_of_epoch() {
+            // The member has joined with a proof that its log is a prefix of the epoch's history.
+            opened.inherited = None;
+        }
         opened.set_election_timeout();
         opened.after_raft();
         Ok(opened)

@@ -304,3 +304,22 @@ fn a_fenced_member_keeps_its_log_until_it_installs_a_snapshot_of_the_new_epoch()
     assert_eq!(founder.compact(GROUP, applied, cluster.now), applied);
     assert!(founder.has_committed_entry(GROUP, last), "the proof outlasts a compaction");
 }
+
+#[test]
+fn a_founder_proves_an_entry_that_it_compacted_before_the_recovery() {
+    let mut cluster = Cluster::new();
+    let last = cluster.nodes[2].last_position(GROUP).unwrap();
+    cluster.stopped = Some(member(2));
+    assert!(cluster.nodes[0].transfer_leader(GROUP, member(1)));
+    cluster.run();
+    let founder = &mut cluster.nodes[1];
+    let applied = founder.view(GROUP).unwrap().applied;
+    founder.record_term_starts();
+    assert!(applied.0 > last.index && founder.compact(GROUP, applied, cluster.now) == applied);
+
+    cluster.nodes.iter_mut().for_each(|node| node.fence(GROUP, 1));
+    cluster.run();
+    assert!(cluster.nodes[1].found_epoch(GROUP, cluster.now).unwrap());
+    cluster.run();
+    assert!(cluster.nodes[1].has_committed_entry(GROUP, last));
+}

@@ -82,23 +82,14 @@ impl GroupHandle {
         self.groups.inspect(|node| node.last_position(self.id)).flatten()
     }
 
-    /// Whether `leader` or a connected voter proves that `epoch` has committed an entry. Often only the founder can, because the others
-    /// began with a snapshot. Returns `None` if there is no proof and one of them has not responded.
-    pub async fn is_committed_in_epoch(
-        &self,
-        epoch: u64,
-        entry: Position,
-        leader: MemberId,
-        voters: &[MemberId],
-    ) -> Option<bool> {
+    /// Whether one of `members` proves that `epoch` has committed an entry. Often only the founder can, because the others began with a
+    /// snapshot. Returns `None` if there is no proof and one of them has not responded.
+    pub async fn is_committed_in_epoch(&self, epoch: u64, entry: Position, members: &[MemberId]) -> Option<bool> {
         let peers = &self.groups.peers;
         let numbers = [epoch, entry.index, entry.max_term].into_iter().flat_map(u64::to_le_bytes);
         let body: Bytes = self.id.0.to_le_bytes().into_iter().chain(numbers).collect();
-        let mut members = voters.to_vec();
-        members.retain(|voter| *voter != leader && peers.connected().contains(voter));
-        members.insert(0, leader);
         let mut have_all_responded = true;
-        for member in members {
+        for &member in members {
             match peers.request_data(member, PeerRequest::Removal(body.clone()), peers.election_timeout()).await {
                 Some(response) if response == ENTRY_IS_COMMITTED => return Some(true),
                 Some(_) => {}
