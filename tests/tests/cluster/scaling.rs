@@ -846,14 +846,17 @@ fn a_returning_standby_waits_for_the_founder_of_a_recovered_shard() {
     join(&mut cluster, "f", "cluster.standby = true\n", 0);
     publish_to_all(cluster.node(0), QUEUES, "first");
     eventually("the standby has all data", || cluster.status(0).matches("has all data").count() == 6);
-    let voters: Vec<usize> = names(&placed[0]["voters"]).into_iter().map(number_of).collect();
-    let (lost, founder) = (&voters[..2], voters[2]);
-    [5, lost[0], lost[1]].into_iter().for_each(|node| cluster.kill(node));
-    eventually("the shard is recovered", || {
-        cluster.node(founder).ctl(&["recover_shard", "0", "--accept-loss"]).status.success()
-    });
-    lost.iter().for_each(|node| cluster.start_one(*node));
-    await_placement(cluster.node(founder), "abcde", 3);
+    let voters = names(&placed[0]["voters"]);
+    let (lost, founder) = (&voters[..2], number_of(voters[2]));
+    ["f", lost[0], lost[1]].into_iter().for_each(|name| cluster.kill(number_of(name)));
+    let succeeds = |command: &[&str]| cluster.node(founder).ctl(command).status.success();
+    for shard in placed.iter().filter(|it| lost.iter().all(|name| names(&it["voters"]).contains(name))) {
+        let number = shard["shard"].to_string();
+        eventually("the shard is recovered", || succeeds(&["recover_shard", &number, "--accept-loss"]));
+    }
+    // With three nodes left, the shard cannot move away from its founder.
+    lost.iter().for_each(|name| eventually("the node is removed", || succeeds(&["forget_cluster_node", name])));
+    await_placement(cluster.node(founder), &"abcde".replace(lost[0], "").replace(lost[1], ""), 3);
 
     // The other voters began the new epoch with a snapshot, so they cannot prove the standby's last entry.
     cluster.kill(founder);
