@@ -314,6 +314,7 @@ fn a_founder_proves_an_entry_that_it_compacted_before_the_recovery() {
     cluster.run();
     let founder = &mut cluster.nodes[1];
     let applied = founder.view(GROUP).unwrap().applied;
+    founder.link_down(member(2), true, cluster.now);
     founder.record_term_starts();
     assert!(applied.0 > last.index && founder.compact(GROUP, applied, cluster.now) == applied);
 
