@@ -8,6 +8,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use serde_json::Value;
 use tempfile::TempDir;
 use warrenmq_tests::cluster::free_address;
 use warrenmq_tests::methods::queue_declare;
@@ -15,6 +16,8 @@ use warrenmq_tests::network::Network;
 use warrenmq_tests::node::{Starting, binary};
 use warrenmq_tests::{Node, PATIENCE, Setup, Wire, With, eventually};
 use yaml_rust2::{Yaml, YamlLoader};
+
+use crate::scaling::{assert_all_have, publish_to_all, shards};
 
 const NAMESPACE: &str = "shop";
 /// The value of every key of the Secret.
@@ -69,14 +72,22 @@ struct StatefulSet {
     manifest: Yaml,
     network: Network,
     directory: TempDir,
+    /// The configuration file of the pods that are created next.
+    config: String,
 }
 
 impl StatefulSet {
     fn new() -> Option<Self> {
+        Self::with_hosts(3)
+    }
+
+    fn with_hosts(count: u8) -> Option<Self> {
         let directory = tempfile::tempdir().expect("a temporary directory");
-        let set = Self { manifest: manifest("statefulset.yaml"), network: Network::new(3)?, directory };
-        let service = text(&set.manifest["spec"]["serviceName"]);
-        set.network.name_hosts(&[0, 1, 2].map(|pod| format!("{}.{service}.{NAMESPACE}", set.pod_name(pod))));
+        // The test machine's disk may have less free space than the manifest asks for.
+        let config =
+            text(&manifest("config.yaml")["data"]["warrenmq.conf"]).to_owned() + "disk_free_limit.absolute = 50MB\n";
+        let set = Self { manifest: manifest("statefulset.yaml"), network: Network::new(count)?, directory, config };
+        set.network.name_hosts(&(0..count.into()).map(|pod| set.host_name(pod)).collect::<Vec<_>>());
         install_tools(set.directory.path());
         Some(set)
     }
@@ -89,6 +100,10 @@ impl StatefulSet {
         format!("{}-{pod}", text(&self.manifest["metadata"]["name"]))
     }
 
+    fn host_name(&self, pod: usize) -> String {
+        format!("{}.{}.{NAMESPACE}", self.pod_name(pod), text(&self.manifest["spec"]["serviceName"]))
+    }
+
     fn volume(&self, pod: usize) -> PathBuf {
         self.directory.path().join(self.pod_name(pod))
     }
@@ -98,13 +113,11 @@ impl StatefulSet {
     }
 
     fn create_pod(&self, pod: usize) -> Starting {
-        // The test machine's disk may have less free space than the manifest asks for.
-        let config = text(&manifest("config.yaml")["data"]["warrenmq.conf"]).to_owned();
         Starting::begin(Setup {
             data_dir: Some(self.volume(pod)),
             host: Some(self.network.host(pod)),
             environment: self.environment(pod),
-            ..Setup::config(&format!("{config}disk_free_limit.absolute = 50MB\n"))
+            ..Setup::config(&self.config)
         })
     }
 
@@ -170,6 +183,36 @@ fn pods_form_a_cluster_and_survive_a_full_restart_in_another_order() {
     for node in set.await_ready([first, set.create_pod(2), set.create_pod(0)]) {
         assert!(node.ctl_ok(&["list_vhosts"]).contains("kept"));
     }
+}
+
+#[test]
+fn an_added_pod_takes_over_shards_and_returns_them_before_its_removal() {
+    const QUEUES: usize = 12;
+    let Some(mut set) = StatefulSet::with_hosts(4) else { return };
+    set.config += "cluster.replication_factor = 3\nloopback_users = none\n";
+    let nodes = set.await_ready([0, 1, 2].map(|pod| set.create_pod(pod)));
+    nodes[0].ctl_ok(&["add_user", "guest", "guest"]);
+    nodes[0].ctl_ok(&["set_permissions", "guest", ".*", ".*", ".*"]);
+    publish_to_all(&nodes[0], QUEUES, "kept");
+
+    set.config = set.config.replace("size_hint = 3", "size_hint = 4");
+    let added = set.create_pod(3).end().expect("the pod starts");
+    let name = format!("rabbit@{}", set.host_name(3));
+    let has_replica = |shard: &Value| shard["replicas"].as_array().expect("a list").iter().any(|it| *it == *name);
+    eventually("the added pod is ready, and stores messages", || {
+        set.is_ready(3) && shards(&nodes[0]).iter().any(|shard| has_replica(shard) && shard["queues"] != 0)
+    });
+
+    for command in [&["shrink", &name][..], &["stop_app"], &["reset"]] {
+        added.ctl_ok(command);
+    }
+    assert!(!set.is_ready(3));
+    drop(added);
+    eventually("no shard is on the removed pod", || !shards(&nodes[0]).iter().any(has_replica));
+    // The remaining pods tolerate a failure again.
+    let [failed, survivor, _other] = nodes;
+    drop(failed);
+    assert_all_have(&survivor, QUEUES, &["kept"]);
 }
 
 #[test]

@@ -30,7 +30,7 @@ fn number_of(name: &str) -> usize {
     usize::from(name.as_bytes()[0] - b'a')
 }
 
-fn shards(node: &Node) -> Vec<Value> {
+pub(crate) fn shards(node: &Node) -> Vec<Value> {
     serde_json::from_str(&node.ctl_ok(&["list_shards", "--formatter", "json"])).expect("JSON")
 }
 
@@ -91,7 +91,7 @@ fn await_placement(node: &Node, nodes: &str, factor: usize) -> Vec<Value> {
 
 /// Declares the queues `q0`, `q1` and so on, one per shard in a new cluster, and publishes `body` to each.
 #[track_caller]
-fn publish_to_all(node: &Node, queues: usize, body: &str) {
+pub(crate) fn publish_to_all(node: &Node, queues: usize, body: &str) {
     let mut client = Wire::open(node);
     let names: Vec<String> = (0..queues).map(|number| format!("q{number}")).collect();
     for queue in &names {
@@ -112,7 +112,7 @@ fn drain(node: &Node, queue: &str) -> Vec<String> {
 }
 
 #[track_caller]
-fn assert_all_have(node: &Node, queues: usize, bodies: &[&str]) {
+pub(crate) fn assert_all_have(node: &Node, queues: usize, bodies: &[&str]) {
     (0..queues).for_each(|number| assert_eq!(drain(node, &format!("q{number}")), bodies, "q{number}"));
 }
 
