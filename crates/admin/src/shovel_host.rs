@@ -1,8 +1,7 @@
-//! What this node does for its shovels ([`shovel`]): which of them run here, and connections to itself.
+//! Chooses the shovels ([`shovel`]) that run on this node, and gives them local connections.
 //!
-//! In a cluster a shovel runs on one node. All nodes know the same shovels and, as soon as one has come or gone, the same nodes, so each finds out by itself who runs
-//! what: no vote is needed. For the moment in which they do not agree a shovel may run twice. Then two consumers share its queue: no message is lost
-//! or comes twice because of that.
+//! Each node computes the placement from the nodes that it is connected to. Two nodes that cannot reach each other can therefore run the
+//! same shovel, which duplicates or reorders messages. If they deferred to each other instead, a `src-exchange` could lose messages.
 
 use std::collections::BTreeMap;
 use std::future::Future;
