@@ -387,7 +387,7 @@ impl Admin {
                 self.node.events().queue_purged(vhost, name, self.link.user(), messages);
                 Ok(messages)
             }
-            Some(_) => Err(no_queue(vhost, name)),
+            Some(_) => Err(self.queue_is_gone(vhost, &record)),
             None => Err(AdminError::Unavailable("timed out waiting for the queue's leader".to_owned())),
         }
     }
@@ -413,11 +413,19 @@ impl Admin {
             Some(Reply::Deleted(messages)) => messages,
             Some(Reply::InUse) => return Err(AdminError::Refused("Queue is in use".to_owned())),
             Some(Reply::NotEmpty) => return Err(AdminError::Refused("Queue is not empty".to_owned())),
-            Some(_) => return Err(no_queue(vhost, name)),
+            Some(_) => return Err(self.queue_is_gone(vhost, &record)),
             None => return Err(AdminError::Unavailable("timed out waiting for the queue's leader".to_owned())),
         };
         self.remove_queue_record(queue).await?;
         Ok(messages)
+    }
+
+    /// The error of a request that a shard has answered with [`Reply::Gone`].
+    fn queue_is_gone(&self, vhost: &str, record: &QueueRecord) -> AdminError {
+        match self.node.unreachable_owner(record.location) {
+            Some(owner) => AdminError::Unavailable(format!("this node cannot reach the queue's node '{owner}'")),
+            None => no_queue(vhost, &record.name),
+        }
     }
 
     /// Removes the record of a queue that its shard has deleted, and waits for that. The replicas request the same removal, but

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use amqp::{Exception, MethodId, ReplyCode};
+use cluster::MemberId;
 use dead_letter::DeadLetterCounts;
 use durable::Store;
 use inboxes::{ConnectionHandle, Connections, Event, ReplyTo};
@@ -17,7 +18,7 @@ use queue::{QueueId, Token};
 use replication::{ClusterTime, Dismissal, Driver, Groups, Membership, MetadataHandle, Peers};
 use shards::Shards;
 use topology::auth::AccessControl;
-use topology::{LeaderLocator, QueueDeclare, ShardId, Topology};
+use topology::{LeaderLocator, QueueDeclare, QueueLocation, ShardId, Topology};
 
 use crate::alarms::Alarms;
 use crate::change_allowance::ChangeAllowance;
@@ -225,6 +226,17 @@ impl Node {
     #[must_use]
     pub fn is_standby(&self) -> bool {
         self.membership().wants_standby() || self.peers().is_standby(self.peers().me())
+    }
+
+    /// The name of the node that has this non-durable queue, if only other nodes are connected to it. The queue then exists, although
+    /// its shard answers as for a deleted one.
+    #[must_use]
+    pub fn unreachable_owner(&self, location: QueueLocation) -> Option<String> {
+        let QueueLocation::RemoteMemory(raw) = location else { return None };
+        let (owner, peers) = (MemberId::from_raw(raw)?, self.peers());
+        let is_unreachable =
+            owner != peers.me() && !peers.connected().contains(&owner) && peers.is_reached_by_peer(owner);
+        peers.member_name(owner).filter(|_| is_unreachable)
     }
 
     /// Turns new clients away, or lets them in again.

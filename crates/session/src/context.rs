@@ -148,6 +148,19 @@ impl Context {
         Refusal::new(ReplyCode::NotFound, format!("no {}", self.queue_text(name)), operation)
     }
 
+    /// Refuses a request for a non-durable queue whose node only other nodes can reach. RabbitMQ uses the same reply code.
+    pub(crate) fn check_reachable(&self, name: &str, operation: MethodId) -> Result<(), Refusal> {
+        let location = self.vhost().read().find_queue(name).map(|record| record.location);
+        let Some(owner) = location.and_then(|location| self.node.unreachable_owner(location)) else { return Ok(()) };
+        let text = format!("home node '{owner}' of {} is inaccessible", self.queue_text(name));
+        Err(Refusal::new(ReplyCode::NotFound, text, operation))
+    }
+
+    /// The refusal of a request that a shard has answered with [`queue::Reply::Gone`].
+    pub(crate) fn queue_is_gone(&self, name: &str, operation: MethodId) -> Refusal {
+        self.check_reachable(name, operation).err().unwrap_or_else(|| self.no_queue(name, operation))
+    }
+
     #[inline]
     pub(crate) fn emit(&mut self, output: Output) {
         self.outputs.push_back(Queued::Output(output));

@@ -3,13 +3,15 @@
 use std::thread;
 use std::time::Duration;
 
-use amq_protocol::protocol::{BasicProperties, basic, confirm};
+use amq_protocol::protocol::{BasicProperties, basic, channel, confirm};
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::load::Books;
-use warrenmq_tests::methods::{ack, consume, publish, qos, queue_declare};
+use warrenmq_tests::methods::{ack, consume, publish, qos, queue_declare, queue_delete, queue_purge};
 use warrenmq_tests::network::Network;
 use warrenmq_tests::random::{Random, number_from};
 use warrenmq_tests::{Wire, With};
+
+use crate::stale_decisions::Roles;
 
 /// Times that the network breaks under load; `WARRENMQ_CUTS` asks for more.
 const CUTS: u64 = 12;
@@ -97,6 +99,31 @@ fn clients_are_served_where_a_node_reaches_all_but_the_leader_of_a_queue() {
         let mut c = Wire::open(cluster.node(other));
         assert_eq!(c.ready(&queue), 40);
     }
+}
+
+#[test]
+fn requests_for_a_non_durable_queue_name_its_unreachable_node() {
+    let (cluster, links) = Cluster::start_with_proxies("", |_| {});
+    cluster.is_whole();
+    let Roles { owner, far, .. } = Roles::of(&cluster);
+    let mut producer = Wire::open(cluster.node(owner));
+    producer.call(queue_declare("orders"));
+    producer.publish("", "orders", "kept").has_ready("orders", 1);
+    let mut clients = [(); 4].map(|()| Wire::open(cluster.node(far)));
+    assert_eq!(clients[0].ready("orders"), 1);
+
+    links.sever(owner, far);
+    clients[0].send(queue_declare("orders"));
+    clients[1].send(queue_delete("orders"));
+    clients[2].send(queue_purge("orders"));
+    clients[3].send(consume("orders", "tag"));
+    for mut client in clients {
+        let close = client.expect::<channel::Close>();
+        assert!(close.reply_code == 404 && close.reply_text.as_str().ends_with("is inaccessible"), "{close:?}");
+    }
+    let (_, error) = cluster.node(far).ctl_fails(&["delete_queue", "orders"]);
+    assert!(error.contains("cannot reach the queue's node"), "{error}");
+    assert_eq!(producer.take_text("orders").as_deref(), Some("kept"));
 }
 
 /// If the leader changes again while the partition heals, both consumers claim the messages, and either claim may win. That is correct,

@@ -172,7 +172,7 @@ impl Consuming {
         let Some(consumer) = attached else {
             self.remove_consumer(number);
             return Err(match reply {
-                queue::Reply::Gone => cx.no_queue(&queue, MethodId::BASIC_CONSUME),
+                queue::Reply::Gone => cx.queue_is_gone(&queue, MethodId::BASIC_CONSUME),
                 _ => refused(ReplyCode::AccessRefused, format!("{} in exclusive use", cx.queue_text(&queue))),
             });
         };

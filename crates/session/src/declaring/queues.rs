@@ -235,6 +235,7 @@ pub(crate) fn deleted(
         queue::Reply::InUse => "in use",
         queue::Reply::NotEmpty => "not empty",
         _ => {
+            cx.check_reachable(&spec.name, MethodId::QUEUE_DELETE)?;
             cx.await_metadata(channel, Pending::RedeleteQueue(id, spec));
             return Ok(());
         }

@@ -199,8 +199,11 @@ impl Session {
         match (pending, reply) {
             (Pending::CountDeclared(queue), Counts(counts)) => queues::counted(cx, channel, &queue.spec.name, counts),
             (Pending::CountStream(name), Counts(counts)) => queues::declared_with(cx, channel, &name, counts),
-            // Either the queue was just deleted and its record is about to follow, or its owner node has not created it yet.
-            (Pending::CountDeclared(queue), Gone) => cx.await_metadata(channel, Pending::RedeclareQueue(queue)),
+            (Pending::CountDeclared(queue), Gone) => {
+                cx.check_reachable(&queue.spec.name, MethodId::QUEUE_DECLARE)?;
+                // Either the queue was just deleted and its record is about to follow, or its owner node has not created it yet.
+                cx.await_metadata(channel, Pending::RedeclareQueue(queue));
+            }
             (Pending::FindRequester(name), reply) => {
                 direct_reply::declared(cx, channel, &name, matches!(reply, Counts(_)))?
             }
@@ -210,10 +213,10 @@ impl Session {
                 cx.node.events().queue_purged(cx.vhost().name(), &name, cx.handle.user(), messages);
                 cx.reply(channel, Reply::QueuePurged { messages });
             }
-            (Pending::Purge(name), _) => return Err(cx.no_queue(&name, MethodId::QUEUE_PURGE)),
+            (Pending::Purge(name), _) => return Err(cx.queue_is_gone(&name, MethodId::QUEUE_PURGE)),
             (Pending::DeleteQueue(id, spec), reply) => queues::deleted(cx, channel, (id, spec), &reply)?,
             (Pending::Get(get), Get(got)) => self.consuming.got(cx, channel, get, got, was_paused)?,
-            (Pending::Get(get), _) => return Err(cx.no_queue(&get.name, MethodId::BASIC_GET)),
+            (Pending::Get(get), _) => return Err(cx.queue_is_gone(&get.name, MethodId::BASIC_GET)),
             (Pending::Subscribe { queue, consumer }, reply) => {
                 self.consuming.subscribed(cx, channel, (queue, consumer), reply)?;
             }
