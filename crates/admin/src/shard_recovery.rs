@@ -8,7 +8,7 @@ use cluster::placement::Recovery;
 use cluster::{Configuration, MAX_EPOCH, MemberId, epoch_of};
 use durable::shard_group;
 use node::placement::request_recovery;
-use replication::{FeatureLevel, PeerRequest, request_directly};
+use replication::{ClusterNode, FeatureLevel, PeerRequest, request_directly};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use storage::Term;
@@ -52,6 +52,15 @@ struct ReplicaEnd {
     voters: [Vec<u64>; 2],
     /// All members of its configuration. Earlier releases do not report them.
     members: Option<Vec<u64>>,
+}
+
+/// Fails if another node reaches one of the nodes that this node does not.
+fn ensure_down(unreachable: &[ClusterNode], is_reached: impl Fn(MemberId) -> bool) -> Result<(), String> {
+    let Some(node) = unreachable.iter().find(|node| is_reached(node.member)) else { return Ok(()) };
+    Err(format!(
+        "node {} is running, but is not connected to this node. Run the command on a node that reaches it, or stop it",
+        node.name
+    ))
 }
 
 impl Admin {
@@ -101,12 +110,7 @@ impl Admin {
         let me = self.node.peers().me();
         let others = self.node.membership().nodes().into_iter().filter(|node| node.member != me);
         let (running, unreachable): (Vec<_>, Vec<_>) = others.partition(|node| node.is_running);
-        if let Some(node) = unreachable.iter().find(|node| self.node.peers().is_reached_by_peer(node.member)) {
-            return Err(format!(
-                "node {} is running, but is not connected to this node. Run the command on a node that reaches it, or stop it",
-                node.name
-            ));
-        }
+        ensure_down(&unreachable, |member| self.node.peers().is_reached_by_peer(member))?;
         let mut running: Vec<_> = running.into_iter().map(|node| (node.member, node.name)).collect();
         let leaving = self.leaving_replicas(shard);
         running.extend(leaving.iter().map(|member| (*member, self.name_of(*member))));
@@ -127,6 +131,9 @@ impl Admin {
                 "node {name} did not describe its replica in time. Repeat the command, or stop that node"
             ));
         }
+        let links: Vec<&Value> =
+            responses.iter().filter_map(|(_, it)| it["standby_links"].as_array()).flatten().collect();
+        ensure_down(&unreachable, |member| links.iter().any(|link| link.as_u64() == Some(member.raw())))?;
         responses.push((me, self.own_replica_end(shard)));
         // A node with a frozen disk still answers heartbeats, and its disk can resume at any time.
         let frozen_refusal = self.blocking_frozen_disks([shard_group(shard)]).map(|disks| {
@@ -211,7 +218,10 @@ impl Admin {
             written_ms: node::recovery::last_write_ms(log, group).ok().flatten(),
         });
         // Every running node is asked, and a follower can remember a leader that has stepped down.
-        json!({"has_leader": self.node.groups().leader(shard) == Some(peers.me()), "end": end})
+        let has_leader = self.node.groups().leader(shard) == Some(peers.me());
+        // The other nodes report their links in their status.
+        let links = self.node.is_standby().then(|| peers.connected().iter().map(|it| it.raw()).collect::<Vec<_>>());
+        json!({"has_leader": has_leader, "end": end, "standby_links": links})
     }
 
     fn describe_loss(&self, shard: ShardId, survivor: Option<&(MemberId, ReplicaEnd)>) -> String {

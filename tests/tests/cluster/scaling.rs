@@ -643,6 +643,23 @@ fn a_shard_is_not_recovered_on_a_node_that_cannot_ask_a_running_member() {
 }
 
 #[test]
+fn a_shard_is_not_recovered_while_only_the_standby_reaches_a_member() {
+    let (mut cluster, proxies) = Cluster::start_with_proxies("", |_| {});
+    join(&mut cluster, "d", "cluster.standby = true\n", 0);
+    eventually("the standby reaches all nodes", || {
+        (0..3).all(|node| cluster.status(node).matches("has all data").count() == 4)
+    });
+    let mut owner = Wire::open(cluster.node(2));
+    owner.call(queue_declare("mine").with(|m| m.exclusive = true));
+    (0..2).for_each(|other| proxies.sever(2, other));
+    eventually("no voter reaches the node", || !cluster.node(0).ctl_ok(&["list_bindings"]).contains("mine"));
+    eventually("the refusal names the member", || {
+        let (_, refusal) = cluster.node(0).ctl_fails(&["recover_shard", "0", "--accept-loss"]);
+        refusal.contains("node c is running, but is not connected to this node")
+    });
+}
+
+#[test]
 fn a_single_node_adds_shards_and_keeps_them() {
     let mut node = Node::start_with("cluster.shards = 20\n");
     await_added_shards(&node, 20);
