@@ -49,6 +49,9 @@ pub(crate) fn changes(
     // A node with a frozen disk stays eligible, so that it keeps its replicas. It cannot take part in a move.
     let frozen = peers.frozen_nodes();
     let connected: Vec<MemberId> = connected.iter().copied().filter(|node| !frozen.contains(node)).collect();
+    // A request can outlast its founder's membership, for example after a failover to a standby.
+    let mut recoveries = stored.recoveries.clone();
+    recoveries.retain(|_, recovery| peers.members().contains(&recovery.founder));
     let mut planner = Planner {
         room: &peers.room_for_moves(disk_free_limit),
         rules: map.rules(),
@@ -61,7 +64,7 @@ pub(crate) fn changes(
         unresponsive: &peers.unresponsive_nodes(),
         lost: &shards.membership().lost_members(),
         reports: &shards.table().shard_ids().map(|shard| (shard_group(shard), report(shards, shard))).collect(),
-        recoveries: &stored.recoveries,
+        recoveries: &recoveries,
         is_plan_outdated: stored.is_replan_requested,
     };
     let is_partial = planner.is_partial();

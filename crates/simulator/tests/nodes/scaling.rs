@@ -194,6 +194,17 @@ fn a_former_majority_gives_up_its_history_after_a_recovery() {
     }
 }
 
+#[test]
+fn a_recovery_is_dropped_if_its_founder_is_not_a_member() {
+    let (mut scenario, queue, shard, observer) = Scenario::with_partial_replication(0);
+    let founder = cluster::MemberId::from_raw(1).expect("not zero");
+    scenario.world.change_placement(observer, request_recovery(shard, Some(Recovery { epoch: 1, founder })));
+    scenario.pass(STABLE_MS);
+    let observer_epoch = scenario.world.process(observer).map(|it| it.node.membership().epoch(shard));
+    assert_eq!(observer_epoch, Some(0));
+    scenario.fill(observer, queue, 50);
+}
+
 /// The nodes that join receive no shard before the first plan. In some seeds, one of them is the preferred leader of the metadata.
 #[test]
 fn a_metadata_leader_without_replicas_makes_the_first_plan() {
