@@ -19,6 +19,7 @@ mod input;
 mod opening;
 mod output;
 mod publish_budget;
+mod publish_lease;
 mod publishers;
 mod single_active;
 mod socket;

@@ -21,6 +21,7 @@ use crate::input::Input;
 use crate::opening::Opening;
 use crate::output::Output;
 use crate::publish_budget::BudgetShare;
+use crate::publish_lease::PublishLease;
 use crate::publishers::Publishers;
 use crate::socket::Socket;
 use crate::stream_client::StreamClient;
@@ -80,6 +81,7 @@ pub(crate) struct Connection {
     input: Input,
     /// Covers what the client has published during a memory alarm, until that is stored.
     budget_share: BudgetShare,
+    lease: PublishLease,
     pub(crate) output: Output,
     offloads: OffloadSchedule,
     /// Largest frame that is taken now, in bytes; 0 is no limit.
@@ -99,7 +101,7 @@ pub(crate) struct Connection {
     pub(crate) wants_committed: bool,
     /// The client is not read, because it has published during a disk alarm.
     pub(crate) is_blocked: bool,
-    /// Exists while an alarm or a shard without a majority blocks the connection.
+    /// Exists while an alarm, the metadata lease or a shard without a majority blocks the connection.
     watch: Option<DisconnectWatch>,
     events: Vec<Event>,
 }
@@ -127,6 +129,7 @@ impl Connection {
             timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
             input: Input::default(),
             budget_share: BudgetShare::default(),
+            lease: PublishLease::default(),
             output: Output::default(),
             offloads: OffloadSchedule::default(),
             decoder: FrameDecoder { frame_max: settings.initial_frame_max },
@@ -240,6 +243,7 @@ impl Connection {
             if !progress
                 && self.handle.mailbox.poll_ready(context).is_pending()
                 && self.notices.poll_ready(context).is_pending()
+                && self.lease.poll_response(context, &self.node).is_pending()
             {
                 if self.node.alarms().is_memory_short() {
                     self.subscriptions.release_read_ahead();
@@ -271,7 +275,7 @@ impl Connection {
     /// Watches for a disconnect while the input can stay unread indefinitely.
     fn update_watch(&mut self) {
         let awaits_shard = self.node.shards().outages().any() && self.client.in_flight_bytes() > 0;
-        if self.is_blocked || awaits_shard && !self.wants_input() {
+        if self.is_blocked || self.lease.is_awaited() || awaits_shard && !self.wants_input() {
             let now = self.now;
             self.watch.get_or_insert_with(|| DisconnectWatch::new(now));
         } else if let Some(watch) = self.watch.take() {
@@ -296,6 +300,7 @@ impl Connection {
             }
             Poll::Ready(Ok(bytes)) if bytes > 0 => {
                 self.last_read = self.now;
+                self.lease.begin_input();
                 ConnectionHandle::count_bytes(&self.handle.received, bytes);
                 Ok(true)
             }
@@ -353,7 +358,7 @@ impl Connection {
         None
     }
 
-    /// Works off the first frame. Returns how many bytes it has; none, if it is not all there.
+    /// Works off the first frame. Returns its length, or 0 if it is incomplete or waits for the metadata lease.
     fn frame(&mut self, bytes: &[u8]) -> (usize, Option<Vec<u8>>) {
         let (frame, used) = match self.decoder.decode(bytes) {
             Ok(Some(found)) => found,
@@ -378,6 +383,7 @@ impl Connection {
                 self.tuned(frame_max, heartbeat_secs);
                 Ok(())
             }
+            Ok(Request::Publish { .. }) if is_open && !self.lease.covers_input(&self.node) => return (0, None),
             Ok(Request::Publish { publisher, entries }) if is_open => self.publish(publisher, entries),
             Ok(Request::Credit { subscription, credit }) if is_open => {
                 self.credit(subscription, credit);
@@ -562,7 +568,7 @@ impl Connection {
             return;
         }
         // A client that is not read cannot be blamed for silence.
-        if self.budget_share.is_waiting() {
+        if self.budget_share.is_waiting() || self.lease.is_awaited() {
             self.last_read = self.now;
         }
         if self.now.duration_since(self.last_read) > self.heartbeat * 2 && self.wants_input() {
