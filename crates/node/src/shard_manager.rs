@@ -128,9 +128,15 @@ impl ShardManager {
         if !configuration.learners.contains(&me) {
             return Ok(self.discard().await);
         }
-        // The founder can be restarting, or be a learner again. Only a member that is lost does not delay the decision.
-        let (mut members, lost) = (configuration.members(), membership.lost_members());
-        members.retain(|member| *member != me && (*member == current.leader || !lost.contains(member)));
+        // The founder can be restarting, so a standby waits for it. A future voter does not, because the shard needs its copy.
+        let (connected, lost) = (self.shards.peers().connected(), membership.lost_members());
+        let is_future_voter = membership.shard_map().voters(shard_group(shard)).contains(&me);
+        let is_asked = |member: &MemberId| match is_future_voter {
+            true => connected.contains(member) && configuration.voters.contains(member),
+            false => !lost.contains(member),
+        };
+        let others = configuration.members().into_iter().filter(|it| *it != me && *it != current.leader);
+        let members: Vec<MemberId> = [current.leader].into_iter().chain(others.filter(is_asked)).collect();
         match group.is_committed_in_epoch(epoch, last, &members).await {
             None => Ok(false),
             Some(false) => Ok(self.discard().await),
