@@ -28,6 +28,7 @@ mod maintenance;
 mod management_of_clusters;
 mod members;
 mod messages_of_clusters;
+mod metadata_minority;
 mod mqtt;
 mod one_history;
 mod other_nodes;

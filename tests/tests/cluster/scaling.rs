@@ -26,7 +26,7 @@ fn start(nodes: usize, config: &str) -> Cluster {
     Cluster::start_many(&vec![config.to_owned(); nodes], |_| ())
 }
 
-fn number_of(name: &str) -> usize {
+pub(crate) fn number_of(name: &str) -> usize {
     usize::from(name.as_bytes()[0] - b'a')
 }
 
@@ -35,7 +35,7 @@ pub(crate) fn shards(node: &Node) -> Vec<Value> {
 }
 
 /// The CLI prints an empty name for a shard without a leader.
-fn leader_of(shard: &Value) -> Option<usize> {
+pub(crate) fn leader_of(shard: &Value) -> Option<usize> {
     shard["leader"].as_str().filter(|name| !name.is_empty()).map(number_of)
 }
 
@@ -59,13 +59,13 @@ fn await_added_shards(node: &Node, count: usize) {
 }
 
 /// The node names without their hosts.
-fn names(list: &Value) -> Vec<&str> {
+pub(crate) fn names(list: &Value) -> Vec<&str> {
     list.as_array().expect("a list").iter().map(|name| &name.as_str().expect("a name")[..1]).collect()
 }
 
 /// Waits until all moves are complete, and exactly the nodes with these one-letter names have replicas.
 #[track_caller]
-fn await_placement(node: &Node, nodes: &str, factor: usize) -> Vec<Value> {
+pub(crate) fn await_placement(node: &Node, nodes: &str, factor: usize) -> Vec<Value> {
     let is_placed = |all: &[Value]| {
         let used: BTreeSet<&str> = all.iter().flat_map(|shard| names(&shard["replicas"])).collect();
         let is_done = |shard: &Value| {
