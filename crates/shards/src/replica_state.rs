@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use cluster::{FIRST_INDEX, GroupView};
 use durable::stored::missing_files;
 use durable::{Files, Guard, Moved, Reader, Runs, moving, shard_group, snapshot};
 use inboxes::{ReplicaInput, ShardInput, ShardSlot};
@@ -108,6 +109,12 @@ impl ReplicaState {
     /// Whether the replica has a leader, and has applied the entries that it had at startup.
     pub(crate) fn has_replayed_log(&self) -> bool {
         self.group.view().is_some_and(|view| view.leader.is_some() && self.applied >= self.replay_end.min(view.last.0))
+    }
+
+    /// Whether the replica has applied every entry that its group has committed. The entry that begins a group has no effect, and is never
+    /// applied.
+    pub(crate) fn has_applied_all(&self, view: &GroupView) -> bool {
+        view.committed.0 <= self.applied.max(view.compacted.min(FIRST_INDEX).0)
     }
 
     /// Reports the cached bodies, and releases the disk space of removed messages.

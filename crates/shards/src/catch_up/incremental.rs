@@ -606,7 +606,7 @@ impl Transfers {
         state: &mut ReplicaState,
     ) -> Result<Step, StorageError> {
         // An entry that is applied later would discard the staged chunks.
-        let has_applied_all = state.group.view().is_some_and(|view| view.committed.0 <= state.applied);
+        let has_applied_all = state.group.view().is_some_and(|view| state.has_applied_all(&view));
         // The syncs below hold the lock that this node's clients of the shard need.
         if !self.is_fetching(snapshot) || !has_applied_all || state.reader.log().is_stalled() {
             return Ok(Step::Wait);

@@ -390,9 +390,9 @@ impl Transfers {
     ) -> Result<bool, StorageError> {
         let Some(Receiving::Fetching(_, received, _)) = self.receiving else { return Ok(false) };
         self.store_incoming(snapshot, &restored, state)?;
-        let (group, applied) = (state.group.id(), state.applied);
+        let group = state.group.id();
         let is_handed_over = state.group.with_node(|node, now| {
-            let is_idle = node.view(group).is_some_and(|view| view.committed.0 <= applied);
+            let is_idle = node.view(group).is_some_and(|view| state.has_applied_all(&view));
             if is_idle {
                 node.snapshot_stored(group, snapshot, received, now);
             }

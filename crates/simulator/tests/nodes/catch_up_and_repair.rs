@@ -3,16 +3,18 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use cluster::FIRST_INDEX;
 use durable::{Files, Guard, METADATA};
 use inboxes::{MetadataInput, ReplicaInput, ShardInput};
 use runtime::simulated;
 use shards::IntegrityCounts;
 use storage::{FileSystem as _, GroupId, Index};
+use topology::ShardId;
 
 use crate::client::QueueRef;
 use crate::scenario::Scenario;
 use crate::trials::group_of;
-use crate::world::SHARDS;
+use crate::world::{SHARDS, World};
 
 /// Longer than a catch-up or a repair takes.
 const TIMEOUT_MS: u64 = 30_000;
@@ -84,6 +86,29 @@ fn a_returning_follower_fetches_only_the_messages_that_it_missed() {
     let received = scenario.counts(absent).catch_up_received_bytes;
     assert!((1..400 * MESSAGE_BYTES).contains(&received), "{received} bytes");
     scenario.verify_through(absent, queue);
+}
+
+#[test]
+fn a_founder_that_failed_before_the_first_election_catches_up() {
+    let mut world = World::new(1, 3);
+    let view = |world: &World, host| world.process(host).and_then(|it| it.node.groups().status(ShardId(0)));
+    let step_until = |world: &mut World, condition: &dyn Fn(&World) -> bool| {
+        let end = world.now + TIMEOUT_MS;
+        while !condition(world) {
+            assert!(world.now < end, "the condition does not hold in time");
+            world.step();
+        }
+    };
+    step_until(&mut world, &|world| (0..3).all(|host| view(world, host).is_some()));
+    assert_eq!(view(&world, 2).map(|it| it.committed), Some(FIRST_INDEX));
+    world.crash(2, false);
+    world.hosts[2].start_at = u64::MAX;
+    step_until(&mut world, &|world| {
+        (0..2).filter(|_| world.now % 500 == 0).for_each(|host| world.shorten_log(host));
+        (0..2).all(|host| view(world, host).is_some_and(|it| it.compacted > FIRST_INDEX))
+    });
+    world.hosts[2].start_at = world.now;
+    Scenario::begin(world, 1).until(TIMEOUT_MS, "the founder does not catch up", |scenario| scenario.is_healthy());
 }
 
 #[test]
