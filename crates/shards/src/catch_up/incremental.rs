@@ -428,9 +428,13 @@ impl CatchUp {
                 self.wait_for_source().await?;
                 continue;
             };
+            // Other shards need the permit while this one waits for its leader.
+            let _permit = self.may_store().then_some(permit);
+            if !self.may_continue().await? {
+                break;
+            }
             self.count(batch.bytes() as u64).await;
-            drop(permit);
-            return Ok(self.may_continue().await?.then_some(batch));
+            return Ok(Some(batch));
         }
         Ok(None)
     }
