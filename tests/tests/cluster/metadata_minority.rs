@@ -13,7 +13,7 @@ use warrenmq_tests::{Http, Wire, eventually};
 
 use crate::scaling::{await_placement, leader_of, names, number_of, shards};
 
-/// How long a test waits for a frame that must not arrive.
+/// How long a test waits for a confirm or a removal that must not happen.
 const SILENCE: Duration = Duration::from_secs(2);
 
 /// Five nodes with the stream `events`, and two of its three voters.
@@ -71,7 +71,7 @@ fn a_stream_publisher_waits_for_the_majority() {
 }
 
 #[test]
-fn a_move_removes_no_message_until_the_majority_returns() {
+fn a_move_removes_no_message_without_the_majority() {
     let mut minority = Minority::start();
     let (leader, http) = (minority.leader, Http::of(minority.cluster.node(minority.leader)));
     let set_watermark =
