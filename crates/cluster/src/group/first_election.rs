@@ -35,6 +35,8 @@ pub struct AwaitedVoters {
     pub absent: Vec<MemberId>,
     /// Whether the other voters could elect a leader without the restriction.
     pub has_majority: bool,
+    /// Whether elections are suspended until the member knows where the metadata places the group.
+    pub lacks_placement: bool,
 }
 
 /// Where the metadata places a group. The default stands for an unknown placement.
@@ -116,7 +118,8 @@ impl Group {
         let absent: Vec<_> = self.other_voters().filter(|voter| !first.log_ends.contains_key(voter)).collect();
         let has_majority = self.leader().is_none()
             && (first.has_unknown_candidate || self.configuration().quorum(|voter| !absent.contains(&voter)));
-        Some(AwaitedVoters { absent, has_majority })
+        let lacks_placement = self.assigned_replicas.as_ref().is_some_and(|it| it.possible.is_empty());
+        Some(AwaitedVoters { absent, has_majority, lacks_placement })
     }
 
     /// Reports the end of this log in a pre-vote request that starts no campaign. The recipients are the other voters, and each node that

@@ -421,6 +421,13 @@ impl Node {
         self.each_group(|group, _| group.await_voters(risk));
     }
 
+    /// Lifts the restriction of [`Node::await_voters`] for one group. Returns what the group was waiting for.
+    pub fn end_wait(&mut self, group: GroupId) -> Option<AwaitedVoters> {
+        let awaited = self.groups.get(&group)?.lock().awaited_voters()?;
+        self.with_group(group, |group, _| group.await_voters(None));
+        Some(awaited)
+    }
+
     /// Restricts the elections after a restart to the replicas that know of a group's moves. `None` lifts the restriction.
     pub fn set_assigned_replicas(&mut self, group: GroupId, replicas: Option<AssignedReplicas>) {
         self.with_group(group, |group, _| group.set_assigned_replicas(replicas));
@@ -442,7 +449,9 @@ impl Node {
             all.absent.extend(group.absent);
             all.absent.sort_unstable();
             all.absent.dedup();
-            AwaitedVoters { has_majority: all.has_majority || group.has_majority, ..all }
+            all.has_majority |= group.has_majority;
+            all.lacks_placement |= group.lacks_placement;
+            all
         })
     }
 

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use topology::ShardId;
 
 pub(crate) use self::stored::enable_default_factor;
-pub use self::stored::{NodeFlag, StoredPlacement, request_recovery, request_replan};
+pub use self::stored::{NodeFlag, StoredPlacement, request_recovery, request_replan, set_record};
 
 /// The default of `cluster.replication_factor`. Larger clusters tolerate as many failures as five nodes do.
 pub const DEFAULT_REPLICATION_FACTOR: usize = 5;

@@ -145,7 +145,8 @@ fn change(name: impl Into<Box<str>>, value: Option<Value>) -> AdminOp {
 }
 
 /// Only the metadata leader writes records.
-pub(crate) fn set_record(shard: ShardId, record: &ShardRecord) -> AdminOp {
+#[must_use]
+pub fn set_record(shard: ShardId, record: &ShardRecord) -> AdminOp {
     let ShardRecord { epoch, founders, replicas, next, target } = record;
     let value = json!({
         "epoch": epoch, "founders": raw(founders), "replicas": raw(replicas), "next": raw(next), "target": raw(target),

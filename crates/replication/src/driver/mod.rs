@@ -100,7 +100,7 @@ impl Driver {
                 self.time.update_time();
             }
             if groups.tick(MAX_TIMER_SLEEP).await {
-                membership.restart_guard().poll_voter_wait(membership.formation());
+                membership.poll_restart_guard();
                 groups.update_term_starts();
                 let is_cut_off = self.is_cut_off();
                 if is_cut_off || groups.is_draining(peers.me()) || groups.is_leaderless(durable::METADATA) {

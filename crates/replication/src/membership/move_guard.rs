@@ -29,11 +29,16 @@ pub(super) fn await_placement(node: &mut Node, starts: &[GroupStart]) {
     }
 }
 
-/// Since when each shard has had no leader, although a majority of its recorded replicas is connected.
+/// When the restriction ends for each shard that has no leader, although a majority of its recorded replicas is connected.
 #[derive(Default)]
 pub(super) struct MoveGuard(Mutex<BTreeMap<ShardId, Duration>>);
 
 impl MoveGuard {
+    /// Whether a shard may be waiting for the end of its restriction.
+    pub(super) fn has_pending_deadline(&self, shard: ShardId, now: Duration) -> bool {
+        self.0.lock().get(&shard).is_some_and(|deadline| now < *deadline)
+    }
+
     /// Passes a current placement to the groups. The `removed` members can still be in any shard. It must be called periodically while
     /// the placement is partial.
     pub(super) fn update(&self, groups: &Groups, map: &ShardMap, removed: &[MemberId]) {
@@ -45,9 +50,9 @@ impl MoveGuard {
             let record = map.partial_record(shard)?;
             let running = record.replicas.iter().filter(|it| **it == peers.me() || connected.contains(it)).count();
             if running * 2 > record.replicas.len() && groups.leader(shard).is_none() {
-                let since = previous.get(&shard).copied().unwrap_or(now);
-                leaderless.insert(shard, since);
-                if now >= since + timeout {
+                let deadline = previous.get(&shard).copied().unwrap_or(now + timeout);
+                leaderless.insert(shard, deadline);
+                if now >= deadline {
                     return None;
                 }
             }

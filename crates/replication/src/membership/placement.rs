@@ -267,6 +267,11 @@ impl Membership {
         }
     }
 
+    /// Applies the timeouts of the [`RestartGuard`](super::restart_guard::RestartGuard). It is called at every tick.
+    pub(crate) fn poll_restart_guard(&self) {
+        self.restart_guard().poll(self.formation(), &self.move_guard);
+    }
+
     /// The removed members that are still replicas of the metadata.
     fn removed_members(&self) -> Vec<MemberId> {
         let mut replicas = self.groups.view(METADATA).map(|view| view.configuration.members()).unwrap_or_default();

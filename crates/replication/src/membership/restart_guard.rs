@@ -7,11 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::{ClusterError, GroupStart, MemberId, Node, StartRisk};
-use durable::{Store, TRUNCATED};
+use durable::{Store, TRUNCATED, group_shard};
 use parking_lot::Mutex;
 use runtime::background;
-use storage::Snapshots;
+use storage::{GroupId, Snapshots};
 
+use super::move_guard::MoveGuard;
 use super::run_histories::RunHistories;
 use super::stored_formation::StoredFormation;
 use crate::groups::Groups;
@@ -40,8 +41,8 @@ pub(crate) struct RestartGuard {
     histories: Arc<RunHistories>,
     /// Set from the opening of the groups until their first elections. Locked before the Raft groups.
     voter_wait: Mutex<Option<VoterWait>>,
-    /// After a wait without all voters: until when only the newest log among the connected voters can be elected.
-    newest_log_until: Mutex<Option<Duration>>,
+    /// After a wait that has timed out: until when each group can elect only the newest log among its connected voters.
+    newest_log_until: Mutex<Vec<(GroupId, Duration)>>,
 }
 
 impl RestartGuard {
@@ -76,8 +77,8 @@ impl RestartGuard {
     }
 
     /// Ends the wait when it is complete, needless or timed out.
-    pub(crate) fn poll_voter_wait(&self, formation: &StoredFormation) {
-        self.poll_newest_log();
+    pub(super) fn poll(&self, formation: &StoredFormation, move_guard: &MoveGuard) {
+        self.poll_newest_log(move_guard);
         let mut slot = self.voter_wait.lock();
         let Some(wait) = slot.as_mut() else { return };
         let is_truncated = self.risk == StartRisk::TruncatedLog;
@@ -92,14 +93,13 @@ impl RestartGuard {
             wait.majority_since = awaited.has_majority.then(|| wait.majority_since.unwrap_or(now));
             let Some(waited) = wait.majority_since.map(|since| now - since) else { return };
             let factor = if is_truncated { TRUNCATED_LOG_FACTOR } else { 1 };
-            let base_timeout = Duration::from_millis(self.peers.settings().full_restart_timeout_ms);
-            let timeout = base_timeout * factor;
+            let timeout = Duration::from_millis(self.peers.settings().full_restart_timeout_ms) * factor;
             let nodes =
                 || awaited.absent.iter().map(|member| self.name_of(*member, formation)).collect::<Vec<_>>().join(", ");
             let are_replaced =
                 !awaited.absent.is_empty() && awaited.absent.iter().all(|it| self.is_replaced(*it, formation));
             if waited < timeout && !are_replaced {
-                if waited >= LOG_AFTER && !std::mem::replace(&mut wait.is_logged, true) {
+                if waited >= LOG_AFTER && !awaited.absent.is_empty() && !std::mem::replace(&mut wait.is_logged, true) {
                     tracing::warn!(
                         nodes = nodes(),
                         timeout_s = timeout.as_secs(),
@@ -108,16 +108,17 @@ impl RestartGuard {
                 }
                 return;
             }
-            tracing::warn!(nodes = nodes(), "electing leaders without the remaining voters");
-            // The voter with the newest log may have only just begun its own wait.
-            newest_log_until = Some(now + base_timeout * TRUNCATED_LOG_FACTOR + ELECTION_MARGIN);
+            if !awaited.absent.is_empty() {
+                tracing::warn!(nodes = nodes(), "electing leaders without the remaining voters");
+            }
+            newest_log_until = Some(now + self.newest_log_timeout());
         }
         *slot = None;
         drop(slot);
         self.save_histories();
-        if newest_log_until.is_some() {
-            *self.newest_log_until.lock() = newest_log_until;
-            self.poll_newest_log();
+        if let Some(deadline) = newest_log_until {
+            *self.newest_log_until.lock() = self.groups.ids().map(|group| (group, deadline)).collect();
+            self.poll_newest_log(move_guard);
         } else {
             self.groups.with_node(|node, _| node.await_voters(None));
         }
@@ -126,20 +127,34 @@ impl RestartGuard {
         }
     }
 
+    /// The voter with the newest log may have only just begun its own wait.
+    fn newest_log_timeout(&self) -> Duration {
+        Duration::from_millis(self.peers.settings().full_restart_timeout_ms) * TRUNCATED_LOG_FACTOR + ELECTION_MARGIN
+    }
+
     /// Prefers the newest log among the connected voters until each group has a leader. The deadline covers a voter that cannot be elected.
-    fn poll_newest_log(&self) {
-        let Some(deadline) = *self.newest_log_until.lock() else { return };
-        let awaited = self.groups.inspect(Node::awaited_voters).flatten();
-        if awaited.is_some() && self.peers.now() < deadline {
-            let connected = self.peers.connected();
-            self.groups.with_node(|node, _| node.waive_absent_voters(|voter| connected.contains(&voter)));
+    /// It is postponed while the [`MoveGuard`] may be the reason.
+    fn poll_newest_log(&self, move_guard: &MoveGuard) {
+        let mut deadlines = std::mem::take(&mut *self.newest_log_until.lock());
+        if deadlines.is_empty() {
             return;
         }
-        if awaited.is_some_and(|awaited| awaited.has_majority) {
-            tracing::warn!("the voter with the newest log was not elected in time; electing any voter");
+        let Some(awaited) = self.groups.inspect(Node::awaited_voters).flatten() else { return };
+        let (now, connected) = (self.peers.now(), self.peers.connected());
+        let is_restricted = |shard| awaited.lacks_placement || move_guard.has_pending_deadline(shard, now);
+        for (_, deadline) in deadlines.iter_mut().filter(|(group, _)| group_shard(*group).is_some_and(is_restricted)) {
+            *deadline = now + self.newest_log_timeout();
         }
-        *self.newest_log_until.lock() = None;
-        self.groups.with_node(|node, _| node.await_voters(None));
+        let expired: Vec<_> = deadlines.extract_if(.., |(_, deadline)| now >= *deadline).collect();
+        self.groups.with_node(|node, _| {
+            node.waive_absent_voters(|voter| connected.contains(&voter));
+            for (group, _) in expired {
+                if node.end_wait(group).is_some_and(|awaited| awaited.has_majority) {
+                    tracing::warn!(%group, "the voter with the newest log was not elected in time; electing any voter");
+                }
+            }
+        });
+        *self.newest_log_until.lock() = deadlines;
     }
 
     /// Whether a node with the member's name has connected under another ID, because it has lost its disk.

@@ -40,7 +40,7 @@ impl World {
     }
 
     /// Makes a host the leader of a shard, which gives it a replica.
-    fn choose_leader(&self, shard: ShardId, host: usize) {
+    pub(super) fn choose_leader(&self, shard: ShardId, host: usize) {
         let Some(process) = self.process(host) else { return };
         self.change_placement(host, choose_leader(shard, Some(process.node.peers().me())));
     }

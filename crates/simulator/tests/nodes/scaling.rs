@@ -1,14 +1,17 @@
 //! Nodes that join, shrink or stay away, added shards, a standby, and the forced recovery of a shard.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::IoSlice;
+use std::path::Path;
 
 use cluster::placement::{Recovery, ShardRecord};
 use cluster::{MemberId, epoch_of};
-use durable::METADATA;
-use node::placement::{NodeFlag, request_recovery, request_replan};
-use storage::{GroupId, Index};
+use durable::{METADATA, shard_group};
+use node::placement::{NodeFlag, request_recovery, request_replan, set_record};
+use storage::{FileSystem as _, GroupId, Index, SimFs};
 use topology::ShardId;
 
+use crate::client::QueueRef;
 use crate::scenario::{FAULTS_MS, RECOVERY_MS, Scenario};
 use crate::seeds::log_if_wanted;
 use crate::world::{Process, SHARDS, World};
@@ -98,6 +101,27 @@ impl World {
         None
     }
 
+    /// Kills a node, which then stays down.
+    fn stop_host(&mut self, host: usize) {
+        self.crash(host, false);
+        self.hosts[host].start_at = u64::MAX;
+    }
+
+    /// A snapshot of a host's disk.
+    fn copy_disk(&mut self, host: usize) -> SimFs {
+        let (copy, source) = (SimFs::new(self.rng.next_u64()), &self.hosts[host].fs);
+        for name in ["", "log", "segments", "snapshots", "streams", "stream-starts"] {
+            let directory = Path::new("data").join(name);
+            for path in source.list(&directory).expect("it has power").iter().map(|it| directory.join(&it.name)) {
+                let (file, contents) =
+                    (copy.create(&path).expect("it is new"), source.contents(&path).expect("it exists"));
+                file.write_at(&[IoSlice::new(&contents)], 0).and_then(|()| file.sync()).expect("it has space");
+            }
+            copy.sync_dir(&directory).expect("it has power");
+        }
+        copy
+    }
+
     /// Partitions these hosts from all others until `until`.
     fn separate(&mut self, hosts: [usize; 2], until: u64) {
         for other in (0..self.hosts.len()).filter(|other| !hosts.contains(other)) {
@@ -124,6 +148,18 @@ impl Scenario {
             host.placement.shards = Some(if is_standby { SHARDS } else { 2 * SHARDS });
         }
         self.inject_faults(FAULTS_MS, World::operate);
+    }
+
+    /// Starts the stopped nodes, and checks that a queue has the messages 1 to `count`.
+    fn restart_and_expect_all(&mut self, queue: QueueRef, count: u64) {
+        let now = self.world.now;
+        self.world.hosts.iter_mut().for_each(|host| host.start_at = now);
+        self.had_restarts = true;
+        self.until(2 * RECOVERY_MS, "the cluster does not recover", |it| it.is_healthy());
+        let drainer = self.drainer(0, queue);
+        self.until(RECOVERY_MS, "messages are missing", |it| it.clients[drainer].taken.len() as u64 >= count);
+        let taken: Vec<u64> = self.clients[drainer].taken.iter().map(|(_, message)| *message).collect();
+        assert_eq!(taken, Vec::from_iter(1..=count));
     }
 
     pub(super) fn placement(&self) -> Placement {
@@ -191,6 +227,66 @@ fn a_former_majority_gives_up_its_history_after_a_recovery() {
         scenario.pass(STABLE_MS);
         let taken: Vec<u64> = scenario.clients[drainer].taken.iter().map(|(_, message)| *message).collect();
         assert_eq!(taken, Vec::from_iter((1..=50).chain(101..=150)));
+    }
+}
+
+/// Restores two replicas from before a move. The record names the nodes from before the move, as after a cancellation.
+#[test]
+fn the_newest_log_wins_after_a_cancelled_move_and_a_restart() {
+    let (mut scenario, queue, shard, receiver) = Scenario::with_partial_replication(0);
+    scenario.fill(receiver, queue, 50);
+    scenario.await_stable_placement();
+    let (former, record) =
+        (scenario.world.replica_hosts(shard), scenario.world.records(0)[&shard_group(shard)].clone());
+    let copies: Vec<_> = former.iter().map(|host| scenario.world.copy_disk(*host)).collect();
+    scenario.world.choose_leader(shard, receiver);
+    scenario.until(RECOVERY_MS, "the shard does not move", |it| it.world.led_epoch(receiver, shard).is_some());
+    scenario.await_stable_placement();
+    scenario.fill(receiver, queue, 50);
+    scenario.pass(STABLE_MS);
+
+    let current = scenario.world.replica_hosts(shard);
+    let newest = *former.iter().find(|host| current.contains(host)).expect("two replicas stay");
+    // The node that gave up its replica is down, so that the leader cannot return its vote.
+    former.iter().filter(|host| !current.contains(host)).for_each(|host| scenario.world.stop_host(*host));
+    scenario.world.change_placement(receiver, set_record(shard, &record));
+    scenario
+        .until(RECOVERY_MS, "the move is not cancelled", |it| it.world.records(newest)[&shard_group(shard)] == record);
+    (0..scenario.world.hosts.len()).for_each(|host| scenario.world.stop_host(host));
+    for (host, copy) in former.into_iter().zip(copies).filter(|(host, _)| *host != newest) {
+        scenario.world.hosts[host].fs = copy;
+    }
+    scenario.restart_and_expect_all(queue, 100);
+}
+
+/// The restored replicas can campaign only when the metadata has a majority again.
+#[test]
+fn the_newest_log_wins_after_a_long_wait_for_the_metadata() {
+    for number in 0..3 {
+        let (mut scenario, queue, shard, observer) = Scenario::with_partial_replication(0);
+        // The metadata gets five voters, of which at most two store the shard.
+        scenario.world.join(observer);
+        scenario.fill(observer, queue, 50);
+        scenario.await_stable_placement();
+        let metadata = scenario.world.process(0).and_then(|it| it.node.groups().view(METADATA)).expect("it is running");
+        let is_learner =
+            |host: &usize| scenario.world.member(*host).is_some_and(|it| metadata.configuration.learners.contains(&it));
+        let learner = (0..scenario.world.hosts.len()).find(is_learner).expect("one of six nodes does not vote");
+        scenario.world.choose_leader(shard, learner);
+        scenario.until(RECOVERY_MS, "the shard does not move", |it| it.world.led_epoch(learner, shard).is_some());
+        scenario.await_stable_placement();
+        let mut replicas = scenario.world.replica_hosts(shard);
+        let newest = replicas.remove(number);
+        let copies: Vec<_> = replicas.iter().map(|host| (*host, scenario.world.copy_disk(*host))).collect();
+        scenario.fill(observer, queue, 50);
+        scenario.pass(STABLE_MS);
+        (0..scenario.world.hosts.len()).for_each(|host| scenario.world.stop_host(host));
+        for (host, copy) in copies {
+            (scenario.world.hosts[host].fs, scenario.world.hosts[host].start_at) = (copy, scenario.world.now);
+        }
+        scenario.world.hosts[newest].start_at = scenario.world.now;
+        scenario.pass(RECOVERY_MS);
+        scenario.restart_and_expect_all(queue, 100);
     }
 }
 
