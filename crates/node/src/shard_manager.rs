@@ -8,6 +8,7 @@ use durable::shard_group;
 use replication::ClosedGroup;
 use runtime::abort_on_panic;
 use shards::Shards;
+use shards::discarded::save_replica;
 use topology::ShardId;
 
 /// The delay before a manager repeats a step that had to wait.
@@ -151,14 +152,33 @@ impl ShardManager {
         }
     }
 
-    /// Deletes a fenced replica. Returns `false` if that has to wait.
+    /// Deletes a fenced replica. It saves the messages first, unless the new epoch has all of them. Returns `false` if that has to wait.
     async fn discard(&self) -> bool {
         let group = self.shards.groups().handle(shard_group(self.shard));
-        let is_deleted = self.may_discard() && self.delete_replica(group.close_fenced()).await;
+        let is_deleted = self.may_discard()
+            && (self.is_log_in_new_epoch().await || save_replica(&self.shards, self.shard).await)
+            // The save takes time, in which the shard can have been recovered again.
+            && self.may_discard()
+            && !matches!(self.next_step(), Some(Step::FoundEpoch) | None)
+            && self.delete_replica(group.close_fenced()).await;
         if is_deleted {
             tracing::warn!(shard = %self.shard, "discarded this node's state of a shard that recover_shard has replaced");
         }
         is_deleted
+    }
+
+    /// Whether the fenced replica is empty, or a connected member proves that the new epoch has committed its last entry.
+    async fn is_log_in_new_epoch(&self) -> bool {
+        let group = self.shards.groups().handle(shard_group(self.shard));
+        let Some(last) = group.last_position() else { return true };
+        let announced = self.shards.table().announcement(self.shard);
+        let mut members = announced.map(|it| it.status.configuration.members()).unwrap_or_default();
+        members.extend(self.shards.membership().shard_map().voters(shard_group(self.shard)));
+        members.sort_unstable();
+        members.dedup();
+        let connected = self.shards.peers().connected();
+        members.retain(|member| connected.contains(member));
+        group.is_committed_in_epoch(self.shards.membership().epoch(self.shard), last, &members).await == Some(true)
     }
 
     /// A fenced replica stays while the founder has the only copy of the new epoch, unless this node is to receive the second one.

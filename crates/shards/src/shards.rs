@@ -34,6 +34,8 @@ pub struct Shards {
     memory_shards: Vec<Mutex<MemoryShard>>,
     /// The tasks of the durable shards, by ID. Each is set when it starts, and the runtime owns it.
     durable_tasks: Vec<OnceLock<Weak<SharedTask>>>,
+    /// Held during [`crate::discarded::save_replica`]. Concurrent saves would compete for memory and disk space.
+    pub(crate) replica_save: tokio::sync::Mutex<()>,
 }
 
 impl fmt::Debug for Shards {
@@ -63,7 +65,7 @@ impl Shards {
         let memory_shards =
             context.table().memory_slots().map(|it| Mutex::new(MemoryShard::new(it, &context))).collect();
         let durable_tasks = ShardId::all(ShardId::MAX_COUNT).map(|_| OnceLock::new()).collect();
-        Self { context, memory_shards, durable_tasks }
+        Self { context, memory_shards, durable_tasks, replica_save: tokio::sync::Mutex::default() }
     }
 
     /// The state that the shards share.

@@ -38,6 +38,7 @@ mod peer_discovery;
 mod placement;
 mod queues_of_clusters;
 mod races;
+mod recovered_shards;
 mod recovery;
 mod relaxed_validation;
 mod scaling;

@@ -97,8 +97,8 @@ impl Admin {
                 Severity::Warning,
                 format!("Node {own} has discarded messages that the cluster lacks"),
                 format!(
-                    "{} has messages of {origin}. They can be confirmed messages if another node has lost its last writes, or was restored \
-                     from an older copy",
+                    "{} has messages of {origin}. They can be confirmed messages after `recover_shard`, or if another node has lost its \
+                     last writes or was restored from an older copy",
                     file.display()
                 ),
                 "If in doubt, import the file with `warrenmq restore --from FILE --vhost VHOST --queue QUEUE`. Then delete it",

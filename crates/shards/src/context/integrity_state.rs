@@ -140,6 +140,10 @@ impl Integrity {
         self.data_loss.get()
     }
 
+    pub(crate) fn disk_free_limit(&self) -> u64 {
+        self.disk_free_limit_bytes.load(Ordering::Relaxed)
+    }
+
     /// Sets the free disk space that a catch-up tries to leave.
     pub fn set_disk_free_limit(&self, bytes: u64) {
         self.disk_free_limit_bytes.store(bytes, Ordering::Relaxed);

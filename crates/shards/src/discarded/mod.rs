@@ -1,9 +1,13 @@
 //! Saves the messages of log entries that a leader is about to replace, in files that `warrenmq restore` imports.
 //!
-//! Normally such messages were never confirmed. They may have been if another node was restored from an older copy.
+//! Normally such messages were never confirmed. They may have been if another node was restored from an older copy. `replica.rs` saves
+//! a whole replica in the same format.
+
+mod file;
+mod replica;
 
 use std::collections::BTreeMap;
-use std::io::{self, IoSlice, Read as _};
+use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +21,8 @@ use storage::{FileSystem, GroupId, Index, Log, StorageError};
 use stream::{Entry, Record};
 use tokio::runtime::Handle;
 
+use self::file::PendingFile;
+pub use self::replica::save_replica;
 use crate::context::ShardContext;
 use crate::streams::convert;
 
@@ -31,6 +37,16 @@ enum Line {
     Message(Message),
     /// A compressed batch of a stream, with the number of its compression method. `restore` cannot import it.
     Compressed(Message, u8),
+}
+
+impl Line {
+    fn is_compressed(&self) -> bool {
+        matches!(self, Self::Compressed(..))
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        format!("{}\n", Value::Object(to_json(self))).into_bytes()
+    }
 }
 
 /// The lines of each file, by queue and by whether they are compressed.
@@ -67,6 +83,10 @@ pub fn read_name(data_dir: &Path, queue: QueueId) -> Option<(String, String)> {
 
 fn name_file(queue: QueueId) -> String {
     format!("queue-{}.name", queue.0)
+}
+
+fn message_file(stem: &str, is_compressed: bool) -> String {
+    format!("{stem}{}.json", if is_compressed { "-compressed" } else { "" })
 }
 
 /// Answers [`cluster::Event::Superseded`]: runs `write` in the background, and then lets the group continue.
@@ -107,32 +127,32 @@ pub fn write_messages(
     last: Index,
 ) -> Result<(), StorageError> {
     let term = log.term(group, first).map_or(0, |term| term.0);
-    for ((queue, is_compressed), lines) in read(log, group, first, last)? {
-        let suffix = if is_compressed { "-compressed" } else { "" };
-        let name = format!("queue-{}-{term}-{}{suffix}.json", queue.0, first.0);
-        let text = lines.iter().map(|line| format!("{}\n", Value::Object(to_json(line))).into_bytes());
-        let path = write_atomically(fs, data_dir, &name, text)?;
+    let (mut files, mut next) = (Files::new(), first);
+    read(log, group, &mut next, last, &mut files)?;
+    for ((queue, is_compressed), lines) in files {
+        let name = message_file(&format!("queue-{}-{term}-{}", queue.0, first.0), is_compressed);
+        let path = write_atomically(fs, data_dir, &name, lines.iter().map(Line::encode))?;
         tracing::warn!(file = %path.display(), messages = lines.len(), "saved messages that the cluster lacks");
     }
     Ok(())
 }
 
-fn read(log: &Log, group: GroupId, first: Index, last: Index) -> Result<Files, StorageError> {
-    let mut files = Files::new();
-    for_each_entry(log, group, Index(first.0 - 1), last, |stored| {
+/// Adds the messages of the entries from `next` to `last`. After an error, `next` is the first entry that was not read.
+fn read(log: &Log, group: GroupId, next: &mut Index, last: Index, files: &mut Files) -> Result<(), StorageError> {
+    for_each_entry(log, group, Index(next.0 - 1), last, |stored| {
+        *next = stored.index.next();
         let decoded = entry::decode(&stored.payload).filter(|_| stored.index <= last);
         for op in decoded.map(|decoded| decoded.ops).unwrap_or_default() {
             let LogOp::Enqueue { targets, message, .. } = op else { continue };
             let Some(message) = message.resolve(std::slice::from_ref(&stored.payload)) else { continue };
             for &queue in targets.as_slice() {
                 for line in lines_of(&message) {
-                    files.entry((queue, matches!(line, Line::Compressed(..)))).or_default().push(line);
+                    files.entry((queue, line.is_compressed())).or_default().push(line);
                 }
             }
         }
-        Ok::<(), StorageError>(())
-    })?;
-    Ok(files)
+        Ok(())
+    })
 }
 
 fn lines_of(message: &Message) -> Vec<Line> {
@@ -141,15 +161,18 @@ fn lines_of(message: &Message) -> Vec<Line> {
     }
     let (data, trailer) = message.record();
     let Some(Record::Append(append)) = Record::decode(data, trailer) else { return Vec::new() };
+    append.entries().flat_map(lines_of_entry).collect()
+}
+
+fn lines_of_entry(entry: Entry<'_>) -> Vec<Line> {
     let plain = |bytes| Line::Message(convert::take(bytes, "", 0));
-    let lines = append.entries().flat_map(|entry| match entry {
+    match entry {
         Entry::Message(bytes) => vec![plain(bytes)],
         Entry::Batch(batch) if batch.compression == 0 => batch.messages().map(plain).collect(),
         Entry::Batch(batch) => {
             vec![Line::Compressed(Message::from_parts(b"\0\0", b"\0\0", batch.data), batch.compression)]
         }
-    });
-    lines.collect()
+    }
 }
 
 fn to_json(line: &Line) -> Map<String, Value> {
@@ -181,23 +204,7 @@ fn write_atomically(
     name: &str,
     parts: impl IntoIterator<Item = Vec<u8>>,
 ) -> Result<PathBuf, StorageError> {
-    let directory = data_dir.join(DIRECTORY);
-    let path = directory.join(name);
-    let write = || {
-        let temporary = path.with_extension("new");
-        fs.create_dir(&directory)?;
-        fs.sync_dir(data_dir)?;
-        // It exists only after a failed attempt.
-        let _ = fs.remove(&temporary);
-        let (file, mut offset) = (fs.create(&temporary)?, 0);
-        for part in parts {
-            file.write_at(&[IoSlice::new(&part)], offset)?;
-            offset += part.len() as u64;
-        }
-        file.sync()?;
-        fs.rename(&temporary, &path)?;
-        fs.sync_dir(&directory)
-    };
-    write().map_err(StorageError::io("write", &path))?;
-    Ok(path)
+    let mut file = PendingFile::create(fs, data_dir, name)?;
+    parts.into_iter().try_for_each(|part| file.append(&part))?;
+    file.commit()
 }

@@ -1,0 +1,183 @@
+//! Saves the messages of a replica that `recover_shard` has fenced, before the node deletes it.
+//!
+//! The replica can have confirmed messages that the recovered shard lacks. Sequence numbers do not identify them, because the new epoch
+//! reuses those. The files therefore hold all messages of the replica.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use durable::{CapturedQueue, Store, shard_group};
+use queue::{Chunk, QueueId};
+use storage::{GroupId, Index, StorageError};
+use stream::{Entries, HEADER_BYTES};
+use topology::ShardId;
+
+use super::file::PendingFile;
+use super::{DIRECTORY, Files, Line, RETRY_INTERVAL, lines_of_entry, message_file, read};
+use crate::context::{ShardContext, blocking};
+use crate::shards::Shards;
+
+/// The free space that the files leave above `disk_free_limit`, so that they do not raise the disk alarm.
+const MARGIN_BYTES: u64 = 32 << 20;
+/// The free space is checked again after this many bytes.
+const SPACE_CHECK_BYTES: usize = 1 << 20;
+
+/// Writes one file for each queue and stream of a fenced replica. Returns `false` if the attempt must be repeated.
+///
+/// The queues that do not fit on the disk are omitted, because the node needs that space for the new copy of the shard.
+pub async fn save_replica(shards: &Arc<Shards>, shard: ShardId) -> bool {
+    let turn = shards.replica_save.lock().await;
+    let (context, pinned) = (Arc::clone(shards.context()), shards.pin_files());
+    // The view precedes the capture, so that no entry is in neither part.
+    let Some(view) = shards.groups().status(shard) else { return false };
+    let Some(capture) = shards.start_captures(&[shard]).await.pop() else { return false };
+    let Ok(captured) = blocking(move || capture.finish()).await else { return false };
+    let result = blocking(move || write_queues(&context, shard, captured, view.applied)).await;
+    drop((pinned, turn));
+    let Err(error) = result else { return true };
+    tracing::error!(%shard, %error, "cannot save data that the cluster lacks; this replica waits until it can");
+    tokio::time::sleep(RETRY_INTERVAL).await;
+    false
+}
+
+fn write_queues(
+    context: &ShardContext,
+    shard: ShardId,
+    mut captured: BTreeMap<QueueId, CapturedQueue>,
+    applied: Index,
+) -> Result<(), StorageError> {
+    let (store, group) = (context.store(), shard_group(shard));
+    let Some(status) = store.log().status(group) else { return Ok(()) };
+    let term = store.log().term(group, status.last).unwrap_or(status.compacted.1).0;
+    // A follower does not know which of its last entries were committed.
+    let (mut tail, mut next) = (Files::new(), applied.max(status.compacted.0).next());
+    while next <= status.last {
+        or_empty(read(store.log(), group, &mut next, status.last, &mut tail))?;
+        next = next.next();
+    }
+    let mut queues: Vec<QueueId> = context.queues_of_shard(shard).1.into_iter().map(|(queue, _)| queue).collect();
+    queues.sort_by_key(|queue| queue.is_stream());
+    for queue in queues {
+        let stem = format!("queue-{}-{term}-{}-replica", queue.0, status.last.0);
+        let names = [false, true].map(|is_compressed| message_file(&stem, is_compressed));
+        // An earlier attempt has saved this queue.
+        if store.fs().open(&store.dir().join(DIRECTORY).join(&names[0])).is_ok() {
+            continue;
+        }
+        let mut output = Output { context, names, files: BTreeMap::new(), unchecked_bytes: SPACE_CHECK_BYTES };
+        let written = match captured.remove(&queue) {
+            Some(_) if queue.is_stream() => output.write_stream(queue),
+            Some(contents) => output.write_queue(group, queue, &contents),
+            None => Ok(()),
+        };
+        let mut lines = [false, true].into_iter().filter_map(|kind| tail.remove(&(queue, kind))).flatten();
+        match written.and_then(|()| lines.try_for_each(|line| output.write(&line))).and_then(|()| output.commit()) {
+            Err(error) if error.is_full() => {
+                tracing::error!(%shard, queue = queue.0, "no disk space to save a queue of a discarded replica");
+            }
+            result => result?,
+        }
+    }
+    Ok(())
+}
+
+/// Omits data that is corrupt, or that an incomplete catch-up has deleted.
+fn or_empty<T: Default>(read: Result<T, StorageError>) -> Result<T, StorageError> {
+    match read {
+        Err(error) if error.damage().is_some() || matches!(error, StorageError::Gone { .. }) => {
+            tracing::warn!(%error, "skipped unreadable messages of a discarded replica");
+            Ok(T::default())
+        }
+        result => result,
+    }
+}
+
+/// The files of one queue. Each is created with its first line.
+struct Output<'a> {
+    context: &'a ShardContext,
+    /// The file for messages, and the one for compressed batches.
+    names: [String; 2],
+    /// Each file with its number of lines, by whether it holds compressed batches.
+    files: BTreeMap<bool, (PendingFile<'a>, u64)>,
+    /// The bytes since the last check of the free space.
+    unchecked_bytes: usize,
+}
+
+impl<'a> Output<'a> {
+    fn store(&self) -> &'a Store {
+        self.context.store()
+    }
+
+    /// Fails unless the disk has room for this many further bytes.
+    fn check_space(&self, bytes: u64) -> Result<(), StorageError> {
+        let store = self.store();
+        let reserved = self.context.integrity().disk_free_limit().saturating_add(MARGIN_BYTES);
+        match store.fs().free_bytes(store.dir()) {
+            Ok(free) if bytes > free.saturating_sub(reserved) => {
+                Err(StorageError::Full { dir: store.dir().to_owned() })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn write_queue(&mut self, group: GroupId, queue: QueueId, contents: &CapturedQueue) -> Result<(), StorageError> {
+        // The end of the range of live messages that contains a sequence number.
+        let live_end = |sequence: u64| {
+            let range = contents.live.get(contents.live.partition_point(|(_, end)| *end <= sequence));
+            range.filter(|(first, _)| *first <= sequence).map(|(_, end)| *end)
+        };
+        let is_whole = |chunk: &&Chunk| live_end(chunk.first).is_some_and(|end| end >= chunk.end());
+        self.check_space(contents.chunks.iter().filter(is_whole).map(|chunk| u64::from(chunk.bytes)).sum())?;
+        for chunk in &contents.chunks {
+            let read = || durable::read_to_look(self.store(), group, queue, chunk);
+            // A compaction that began before the files were pinned can replace a segment once.
+            for (sequence, message, _) in or_empty(read().or_else(|_| read()))? {
+                if (chunk.first..chunk.end()).contains(&sequence) && live_end(sequence).is_some() {
+                    self.write(&Line::Message(message))?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn write_stream(&mut self, stream: QueueId) -> Result<(), StorageError> {
+        self.check_space(self.context.stream_status(stream).map_or(0, |status| status.bytes))?;
+        let (copy, mut written) = (self.store().streams().of(stream.0).copy(), Ok(()));
+        let visited = copy.for_each_chunk(0, |chunk| {
+            let data = chunk.bytes.get(HEADER_BYTES + usize::from(chunk.header.filter_bytes)..).unwrap_or_default();
+            written = Entries::new(data).flat_map(lines_of_entry).try_for_each(|line| self.write(&line));
+            if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        });
+        visited.map_err(StorageError::io("read a stream in", self.store().dir()))?;
+        written
+    }
+
+    fn write(&mut self, line: &Line) -> Result<(), StorageError> {
+        let (store, text) = (self.store(), line.encode());
+        self.unchecked_bytes += text.len();
+        if self.unchecked_bytes >= SPACE_CHECK_BYTES {
+            self.unchecked_bytes = 0;
+            self.check_space(text.len() as u64)?;
+        }
+        let (file, lines) = match self.files.entry(line.is_compressed()) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
+                let name = &self.names[usize::from(line.is_compressed())];
+                entry.insert((PendingFile::create(&**store.fs(), store.dir(), name)?, 0))
+            }
+        };
+        *lines += 1;
+        file.append(&text)
+    }
+
+    /// The file for messages is the last one, because its existence shows that the queue is saved.
+    fn commit(self) -> Result<(), StorageError> {
+        for (file, messages) in self.files.into_values().rev() {
+            let path = file.commit()?;
+            tracing::warn!(file = %path.display(), messages, "saved the messages of a discarded replica");
+        }
+        Ok(())
+    }
+}

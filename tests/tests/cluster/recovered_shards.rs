@@ -1,0 +1,138 @@
+//! What a former replica or a standby keeps of a shard that `recover_shard` has replaced.
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use amq_protocol::protocol::confirm;
+use serde_json::Value;
+use warrenmq_tests::cluster::Cluster;
+use warrenmq_tests::methods::{queue_declare, table, text};
+use warrenmq_tests::node::binary;
+use warrenmq_tests::{Node, Wire, With, eventually};
+
+use crate::scaling::{await_placement, join, names, number_of, publish_to_all};
+
+const CONFIG: &str = "cluster.replication_factor = 3\ncluster.shards = 12\n";
+const SHARDS: usize = 12;
+const STANDBY: usize = 5;
+const DISCARDED: &str = "discarded this node's state";
+
+/// Five nodes and a standby. Returns the voters of shard 0.
+fn start() -> (Cluster, Vec<usize>) {
+    let mut cluster = Cluster::start_many(&vec![CONFIG.to_owned(); 5], |_| ());
+    let placed = await_placement(cluster.node(0), "abcde", 3);
+    join(&mut cluster, "f", "cluster.standby = true\n", 0);
+    (cluster, names(&placed[0]["voters"]).into_iter().map(number_of).collect())
+}
+
+fn await_all_data(cluster: &Cluster, observer: usize, nodes: usize) {
+    eventually("the nodes have all data", || cluster.status(observer).matches("has all data").count() == nodes);
+}
+
+/// Declares one stream for each shard, and publishes `body` to each.
+fn publish_to_streams(node: &Node, body: &str) {
+    let mut client = Wire::open(node);
+    client.call(confirm::Select::default());
+    let streams: Vec<String> = (0..SHARDS).map(|number| format!("s{number}")).collect();
+    for stream in &streams {
+        let arguments = table([("x-queue-type", text("stream")), ("x-queue-leader-locator", text("balanced"))]);
+        client.call(queue_declare(stream).with(|m| (m.durable, m.arguments) = (true, arguments)));
+    }
+    streams.iter().for_each(|stream| _ = client.publish("", stream, body));
+    client.all_confirmed(1..=SHARDS as u64);
+}
+
+/// Recovers shard 0 from a voter that has missed the message "second". Returns the number of a node that kept running.
+fn recover_from_outdated_voter(cluster: &mut Cluster, voters: &[usize]) -> usize {
+    let observer = (0..5).find(|node| !voters.contains(node)).expect("two nodes have no replica");
+    let publish = |node: &Node, body| {
+        publish_to_all(node, SHARDS, body);
+        publish_to_streams(node, body);
+    };
+    publish_to_all(cluster.node(observer), SHARDS, "consumed");
+    let mut client = Wire::open(cluster.node(observer));
+    publish(cluster.node(observer), "first");
+    (0..SHARDS).for_each(|number| assert_eq!(client.take_text(&format!("q{number}")).as_deref(), Some("consumed")));
+    client.close();
+    await_all_data(cluster, observer, 6);
+    cluster.stop(voters[2]);
+    publish(cluster.node(observer), "second");
+    await_all_data(cluster, observer, 5);
+    voters[..2].iter().for_each(|node| cluster.kill(*node));
+    // A running standby would become the source of the recovery.
+    cluster.kill(STANDBY);
+    cluster.start_one(voters[2]);
+    eventually("the shard is recovered", || {
+        cluster.node(observer).ctl(&["recover_shard", "0", "--accept-loss"]).status.success()
+    });
+    observer
+}
+
+fn saved_files(node: &Node) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(node.data_dir().join("discarded")).into_iter().flatten();
+    entries.map(|entry| entry.expect("it is readable").path()).collect()
+}
+
+fn await_discard(node: &Node) {
+    eventually("the replica is discarded", || node.log().contains(DISCARDED));
+}
+
+#[test]
+fn former_replicas_and_a_standby_save_the_messages_that_a_recovery_has_given_up() {
+    let (mut cluster, voters) = start();
+    let observer = recover_from_outdated_voter(&mut cluster, &voters);
+    cluster.start_missing();
+    let mut client = Wire::open(cluster.node(observer));
+    client.call(queue_declare("found").with(|m| m.durable = true));
+    for node in [voters[0], voters[1], STANDBY].map(|number| cluster.node(number)) {
+        await_discard(node);
+        let (files, problems) = (saved_files(node), node.ctl(&["problems", "--formatter", "json"]).stdout);
+        let problems = serde_json::from_slice::<Value>(&problems).expect("JSON").to_string();
+        for prefix in ["messages of queue 'q", "messages of queue 's"] {
+            assert!(problems.contains(prefix), "{problems}");
+        }
+        assert!(files.len() >= 2, "{files:?}");
+        for file in files {
+            let mut command = Command::new(binary());
+            command.args(["restore", "--queue", "found", "--from"]).arg(&file);
+            let command = command.arg("--data-dir").arg(cluster.node(observer).data_dir());
+            assert!(command.status().expect("the command runs").success());
+            let bodies: Vec<String> = std::iter::from_fn(|| client.take_text("found")).collect();
+            assert_eq!(bodies, ["first", "second"], "{}", file.display());
+        }
+    }
+}
+
+#[test]
+fn a_former_replica_saves_nothing_if_the_recovered_shard_has_its_log() {
+    let (mut cluster, voters) = start();
+    let observer = (0..5).find(|node| !voters.contains(node)).expect("two nodes have no replica");
+    publish_to_all(cluster.node(observer), SHARDS, "first");
+    await_all_data(&cluster, observer, 6);
+    // The first node's log is a prefix of the survivor's.
+    cluster.stop(voters[0]);
+    publish_to_all(cluster.node(observer), SHARDS, "second");
+    cluster.kill(voters[1]);
+    let succeeds = |command: &[&str]| cluster.node(observer).ctl(command).status.success();
+    eventually("the shard is recovered", || succeeds(&["recover_shard", "0", "--accept-loss"]));
+    cluster.start_one(voters[0]);
+    let node = cluster.node(voters[0]);
+    eventually("the node has compared its log", || {
+        [DISCARDED, "kept this node's replica"].iter().any(|text| node.log().contains(text))
+    });
+    assert!(!node.log().contains("saved the messages of a discarded replica"));
+}
+
+#[test]
+fn a_standby_without_disk_space_for_the_files_still_copies_the_recovered_shard() {
+    let (mut cluster, voters) = start();
+    let observer = recover_from_outdated_voter(&mut cluster, &voters);
+    cluster.configure(STANDBY, "disk_free_limit.absolute = 1000000GB");
+    cluster.start_missing();
+    let standby = cluster.node(STANDBY);
+    await_discard(standby);
+    assert!(standby.log().contains("no disk space to save a queue"));
+    assert_eq!(saved_files(standby), Vec::<PathBuf>::new());
+    standby.ctl_ok(&["set_disk_free_limit", "50MB"]);
+    await_all_data(&cluster, observer, 6);
+}
