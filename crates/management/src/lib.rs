@@ -76,6 +76,8 @@ pub struct Settings {
     pub wants_tokens: bool,
     /// Whether operator policies can be set and deleted over HTTP.
     pub allows_operator_policy_changes: bool,
+    /// Whether the routes that add or remove replicas are enabled.
+    pub allows_replica_operations: bool,
     /// Whether the API reference page is served. It needs no authentication.
     pub serves_reference: bool,
     /// Whether only responses with the status 405 have an `Allow` header.

@@ -164,6 +164,7 @@ pub(crate) fn serve(
         wants_tokens: management.wants_tokens,
         login_key: management.login_key,
         allows_operator_policy_changes: management.allows_operator_policy_changes,
+        allows_replica_operations: management.allows_replica_operations,
         serves_reference: management.serves_reference,
         hides_allow_header: management.hides_allow_header,
         uncounted_queues: management.uncounted_queues,

@@ -198,6 +198,7 @@ fn the_local_end_of_a_shovel_authenticates_with_the_configured_backends() {
 #[test]
 fn configured_restrictions_and_response_headers_apply() {
     let settings = "management.restrictions.operator_policy_changes.disabled = true\nmanagement.hsts.policy = max-age=60\n\
+                    management.restrictions.quorum_queue_replica_operations.disabled = true\n\
                     management.headers.frame_options = DENY\nmanagement.require_auth_for_api_reference = true\n";
     let node = Node::start_with(&format!("{WITH_API}{settings}"));
     let (http, policy) = (Http::of(&node), json!({"pattern": "", "definition": {"max-length": 1}}));
@@ -206,6 +207,14 @@ fn configured_restrictions_and_response_headers_apply() {
         http.ask("PUT", "/api/parameters/operator_policy/%2F/p", &json!({"value": policy}).to_string()).status,
         405
     );
+    for (method, route) in [
+        ("POST", "%2F/q/replicas/add"),
+        ("DELETE", "%2F/q/replicas/delete"),
+        ("POST", "replicas/on/n/grow"),
+        ("DELETE", "replicas/on/n/shrink"),
+    ] {
+        assert_eq!(http.ask(method, &format!("/api/queues/quorum/{route}"), "{}").status, 405, "{route}");
+    }
     assert_eq!(http.ask("GET", "/api/index.html", "").status, 404);
     let page = http.ask("GET", "/", "");
     assert_eq!(

@@ -1,5 +1,6 @@
 //! Replicas of durable queues. They are placed per shard, so they can be changed per node, but not per queue.
 
+use axum::http::StatusCode;
 use serde_json::{Value, json};
 
 use crate::call::{Answer, Call, Outcome};
@@ -7,6 +8,15 @@ use crate::failure::Failure;
 
 const PER_SHARD: &str =
     "Replicas cannot be changed per queue, because they are placed per shard; use shrink or forget_cluster_node";
+
+/// Enforces `management.restrictions.quorum_queue_replica_operations.disabled`.
+fn check_restriction(call: &Call) -> Result<(), Failure> {
+    if call.site.settings.allows_replica_operations {
+        return Ok(());
+    }
+    let reason = "Broker settings disallow quorum queue replica operations.";
+    Err(Failure::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", reason))
+}
 
 /// The type of the queue in the path.
 async fn kind(call: &mut Call) -> Result<Value, Failure> {
@@ -57,6 +67,7 @@ pub(crate) async fn status(call: &mut Call) -> Outcome {
 
 /// The node in the body of a request about a queue's replicas.
 async fn node_of_quorum_queue(call: &mut Call) -> Result<(), Failure> {
+    check_restriction(call)?;
     let kind = kind(call).await?;
     let fields = call.fields_with(&["node"])?;
     if let Some(reason) = not_quorum(&kind) {
@@ -89,6 +100,7 @@ fn check_node(call: &Call) -> Result<(), Failure> {
 
 /// Lets a node receive replicas again.
 pub(crate) async fn grow(call: &mut Call) -> Outcome {
+    check_restriction(call)?;
     check_node(call)?;
     let node = call.part("node").to_owned();
     call.admin.grow(&node).await?;
@@ -97,6 +109,7 @@ pub(crate) async fn grow(call: &mut Call) -> Outcome {
 
 /// Moves all replicas away from a node, and waits for that.
 pub(crate) async fn shrink(call: &mut Call) -> Outcome {
+    check_restriction(call)?;
     check_node(call)?;
     let node = call.part("node").to_owned();
     call.admin.shrink(&node).await?;

@@ -550,8 +550,9 @@ impl Draft {
             ["restrictions", "operator_policy_changes", "disabled"] => {
                 management.allows_operator_policy_changes = !boolean(value)?;
             }
-            // No route changes the replicas of a queue, so the restriction always holds.
-            ["restrictions", "quorum_queue_replica_operations", "disabled"] => drop(boolean(value)?),
+            ["restrictions", "quorum_queue_replica_operations", "disabled"] => {
+                management.allows_replica_operations = !boolean(value)?;
+            }
             ["require_auth_for_api_reference"] => management.serves_reference = !boolean(value)?,
             _ => {
                 let Some(name) = response_header(key) else { return self.sign_in.set(key, value) };

@@ -394,6 +394,8 @@ pub(crate) struct ManagementConfig {
     pub sign_ins: SignIns,
     /// Whether operator policies can be changed over HTTP.
     pub allows_operator_policy_changes: bool,
+    /// Whether the routes that add or remove replicas are enabled.
+    pub allows_replica_operations: bool,
     /// Whether the API reference page is served.
     pub serves_reference: bool,
     /// `management.http.hide_allow_header`.
@@ -735,6 +737,7 @@ impl Default for Config {
                 login_key: None,
                 sign_ins: SignIns { issuers: Vec::new(), allows_passwords: true },
                 allows_operator_policy_changes: true,
+                allows_replica_operations: true,
                 serves_reference: true,
                 hides_allow_header: false,
                 uncounted_queues: None,
