@@ -467,6 +467,16 @@ pub fn forget_dismissal(dir: &Path) -> std::io::Result<()> {
     if dir.join(DISMISSED).exists() { mark(dir, DISMISSED, false) } else { Ok(()) }
 }
 
+/// Keeps a stopped node from starting. See [`dismissal`].
+///
+/// # Errors
+/// The file cannot be created. A full disk loses only its text.
+pub fn dismiss(dir: &Path, reason: &str) -> std::io::Result<()> {
+    mark(dir, DISMISSED, true)?;
+    let _ = std::fs::write(dir.join(DISMISSED), reason);
+    Ok(())
+}
+
 /// Whether a node that nobody gave a secret is in a cluster all the same: others have joined it, or it has joined them.
 #[must_use]
 pub fn has_grown(dir: &Path) -> bool {

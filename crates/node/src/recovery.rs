@@ -13,9 +13,9 @@ use cluster::{Configuration, MemberId, PROPOSED_TAG};
 use durable::{METADATA, Store};
 use inboxes::{MetadataInput, Query, ShardInput};
 use metadata::{AdminOp, Change, ClusterOp, FORMER_CLUSTER_PREFIX, RESTORE, RESTORE_PROGRESS_PREFIX};
-use replication::{ClusterSettings, StartError, StoredFormation};
+use replication::{ClusterSettings, RunningNode, StartError, StoredFormation};
 use serde_json::Value;
-use storage::{DiskFs, GroupId, Index, Log, Snapshots, StorageError};
+use storage::{DiskFs, GroupId, GroupStatus, Identity, Index, Log, Snapshots, StorageError};
 
 use crate::metadata_task::state::{salvaged_nodes, stored_nodes};
 use crate::metadata_task::stored_queues::StoredQueues;
@@ -102,7 +102,7 @@ pub fn inspect(settings: &Settings) -> Result<LocalCopy, StartError> {
     let formation = stored_formation(settings, store.snapshots().clone())?;
     // Without the cluster's ID, no running node would be recognized as a member.
     formation.restore_if_lost(log)?;
-    let cluster = formation.cluster_id();
+    let cluster = formation.cluster_id_of_members();
     // Without records, a voter lacks a shard only if it has just joined. A standby can lack one indefinitely, because nothing waits for it.
     let me = MemberId::of(store.node_id());
     let is_standby = stored.placement.standbys.contains(&me);
@@ -118,10 +118,7 @@ pub fn inspect(settings: &Settings) -> Result<LocalCopy, StartError> {
         .map(GroupId)
         .any(is_missing)
         .then(|| missing.map(|((vhost, name), _)| (vhost.to_string(), name.to_string())).collect());
-    let metadata_end = log
-        .status(METADATA)
-        .map_or((0, 0), |status| (log.term(METADATA, status.last).unwrap_or(status.compacted.1).0, status.last.0));
-    Ok(LocalCopy { cluster, me, members, removed, metadata_end, groups, missing_queues })
+    Ok(LocalCopy { cluster, me, members, removed, metadata_end: metadata_end(log), groups, missing_queues })
 }
 
 /// What a stopped node with corrupt data still knows: its cluster's ID, and addresses of other nodes. Either can be missing.
@@ -135,15 +132,14 @@ pub fn known_peers(settings: &Settings) -> (Option<[u8; 16]>, Vec<String>) {
     let formation = stored_formation(settings, snapshots).ok();
     let contacts = formation.iter().flat_map(StoredFormation::contacts).map(|(_, address)| address);
     let addresses = others.map(|(_, node)| node.address).chain(contacts).map(String::from).collect();
-    (formation.filter(|it| !it.is_forming()).map(|it| it.cluster_id()), addresses)
+    (formation.filter(|it| !it.is_forming()).map(|it| it.cluster_id_of_members()), addresses)
 }
 
 /// Whether a stopped node with corrupt data lacks shards that other nodes stored. `None` if the readable data does not show that.
 #[must_use]
 pub fn lacks_shards(settings: &Settings) -> Option<bool> {
     let (identity, snapshots, _lock) = crate::startup_repair::open_existing(&settings.data_dir)?;
-    let dir = Some(settings.data_dir.join("log")).filter(|dir| dir.exists())?;
-    let (log, _) = Log::open_read_only(Arc::new(DiskFs), &dir, identity, log_options(settings)).ok()?;
+    let log = readable_log(settings, identity)?;
     let member_count = |group| cluster::stored_members(&log, group).ok().flatten().map_or(0, |it| it.members().len());
     let placement = StoredQueues::read(&snapshots, &log).map(|stored| stored.placement).unwrap_or_default();
     let logged = log.groups().into_iter().map(|group| group.0).filter(|id| *id < replication::INCOMING_GROUP_OFFSET);
@@ -158,6 +154,18 @@ pub fn lacks_shards(settings: &Settings) -> Option<bool> {
         || placement.standbys.contains(&MemberId::of(identity.node))
         || absent.iter().any(|group| placement.shards.contains_key(group));
     (is_partial || members > 0).then_some(is_partial)
+}
+
+/// Opens the log without changing it, also if it is corrupt.
+fn readable_log(settings: &Settings, identity: Identity) -> Option<Log> {
+    let dir = Some(settings.data_dir.join("log")).filter(|dir| dir.exists())?;
+    Log::open_read_only(Arc::new(DiskFs), &dir, identity, log_options(settings)).ok().map(|(log, _)| log)
+}
+
+/// The term and the index of the last metadata entry.
+fn metadata_end(log: &Log) -> (u64, u64) {
+    let end = |status: GroupStatus| (log.term(METADATA, status.last).unwrap_or(status.compacted.1).0, status.last.0);
+    log.status(METADATA).map_or((0, 0), end)
 }
 
 /// How far the system clock of a stopped node was ahead of its cluster's time, unless it has evidently been corrected.
@@ -228,6 +236,8 @@ pub fn is_pending(settings: &Settings) -> bool {
 
 /// Repeats the majority check before the start that completes a recovery. The other members can have returned since [`begin`].
 ///
+/// A refusal is stored. A service manager would otherwise repeat the start until one of those members is down.
+///
 /// # Errors
 /// They have a majority, or the secret or the certificates cannot be used.
 pub async fn check_majority_is_lost(settings: &Settings) -> Result<(), StartError> {
@@ -239,20 +249,40 @@ pub async fn check_majority_is_lost(settings: &Settings) -> Result<(), StartErro
     let copy = if settings.accept_damage { None } else { inspect(settings).ok() };
     addresses.extend(copy.iter().flat_map(|copy| &copy.members).filter(|it| it.id != me).map(|it| it.address.clone()));
     addresses.remove("");
-    // A majority can be running without a leader, for example during its wait after a restart.
-    if let Some((metadata, cluster)) = copy.as_ref().and_then(|copy| copy.groups.first()).zip(former_ids.first()) {
-        let running = replication::running_nodes(own, *cluster, addresses.iter().cloned().collect(), &[]).await;
-        let voters = &metadata.configuration.voters;
-        if 2 * running.iter().flatten().filter(|node| node.has_data && voters.contains(&node.id)).count() > voters.len()
-        {
-            return Err(StartError::MajorityReturned);
-        }
+    let mut running = Vec::new();
+    if let Some(cluster) = former_ids.first() {
+        running = replication::running_nodes(own, *cluster, addresses.iter().cloned().collect(), &[me])
+            .await
+            .unwrap_or_default();
     }
-    // The members can have changed since this copy was written.
-    if replication::has_majority_without(own, me, &former_ids, addresses).await? {
+    // The members can have changed since this copy was written, so their leader is asked too.
+    if shows_majority(settings, me, &running)
+        || replication::has_majority_without(own, me, &former_ids, addresses).await?
+    {
+        let dir = &settings.data_dir;
+        if let Err(error) = durable::dismiss(dir, &StartError::MajorityReturned.to_string()) {
+            tracing::error!(%error, "cannot store the refusal of the recovery; keep this node stopped");
+        }
         return Err(StartError::MajorityReturned);
     }
     Ok(())
+}
+
+/// Whether the running members are a majority, even without a leader. One fewer is enough if they have elected a leader that this
+/// node has missed: they may have confirmed messages since [`begin`], and with this node they could have kept them.
+fn shows_majority(settings: &Settings, me: MemberId, running: &[RunningNode]) -> bool {
+    let stored = crate::startup_repair::open_existing(&settings.data_dir).and_then(|(identity, _, _lock)| {
+        let log = readable_log(settings, identity)?;
+        let voters = cluster::stored_members(&log, METADATA).ok()??.voters;
+        (!voters.is_empty()).then(|| (voters, metadata_end(&log).0))
+    });
+    let with_data = || running.iter().filter(|node| node.has_data);
+    // Corruption can hide the voters. Two nodes are the smallest majority that lacks this one.
+    let Some((voters, term)) = stored else { return with_data().count() >= 2 };
+    let present: Vec<_> = with_data().filter(|node| voters.contains(&node.id)).collect();
+    // A node that holds a lease reports no log end.
+    let has_missed_leader = present.iter().any(|node| node.metadata_end.is_none_or(|end| end.0 > term));
+    2 * (present.len() + usize::from(has_missed_leader && voters.contains(&me))) > voters.len()
 }
 
 pub(crate) fn stored_formation(settings: &Settings, snapshots: Snapshots) -> Result<StoredFormation, StorageError> {

@@ -254,15 +254,8 @@ fn a_restarted_node_that_has_missed_a_join_does_not_make_a_newer_copy_outdated()
 
 #[test]
 fn a_recovered_node_does_not_start_beside_a_majority_that_has_returned() {
-    let mut cluster = Cluster::start_with("cluster.full_restart_timeout = 500\n");
-    cluster.is_whole();
-    (0..3).for_each(|number| cluster.kill(number));
-    assert_recovers(&cluster, data_dir(&cluster, 0));
-    cluster.begin_to_start(1);
-    [2, 1].into_iter().for_each(|number| cluster.start_one(number));
-    fill(cluster.node(1), "orders", "quorum", 3);
-    let refusal = Node::try_start(cluster.setup(0).clone()).err().expect("the others have newer data");
-    assert!(refusal.reason().contains("the other members have a majority again"), "{}", refusal.reason());
+    let mut cluster = continue_beside_pending_recovery();
+    assert_recovery_does_not_start(cluster.setup(0).clone());
     cluster.lose_disk(0);
     cluster.start_missing();
     Wire::open(cluster.node(0)).has_ready("orders", 3);
@@ -278,8 +271,61 @@ fn a_recovered_node_does_not_start_beside_a_majority_that_has_no_leader_yet() {
         cluster.begin_to_start(number);
         eventually("the node listens for peers", || std::net::TcpStream::connect(cluster.address(number)).is_ok());
     }
-    let refusal = Node::try_start(cluster.setup(0).clone()).err().expect("the others can have newer data");
+    assert_recovery_does_not_start(cluster.setup(0).clone());
+}
+
+/// The first node is recovered by mistake while all nodes are stopped. The others then continue without it.
+fn continue_beside_pending_recovery() -> Cluster {
+    let mut cluster = Cluster::start_with("cluster.full_restart_timeout = 500\n");
+    cluster.is_whole();
+    (0..3).for_each(|number| cluster.kill(number));
+    assert_recovers(&cluster, data_dir(&cluster, 0));
+    cluster.begin_to_start(1);
+    [2, 1].into_iter().for_each(|number| cluster.start_one(number));
+    fill(cluster.node(1), "orders", "quorum", 3);
+    cluster
+}
+
+#[track_caller]
+fn assert_recovery_does_not_start(setup: Setup) {
+    let refusal = Node::try_start(setup).err().expect("the others can have newer data");
     assert!(refusal.reason().contains("the other members have a majority again"), "{}", refusal.reason());
+}
+
+#[test]
+fn a_refused_recovery_does_not_run_when_the_majority_is_down_later() {
+    let mut cluster = continue_beside_pending_recovery();
+    assert_refused(recover(&cluster, data_dir(&cluster, 0), &["--yes"]), "no recovery is needed");
+    assert_recovery_does_not_start(cluster.setup(0).clone());
+    (1..3).for_each(|number| cluster.kill(number));
+    assert_recovery_does_not_start(cluster.setup(0).clone());
+    std::fs::remove_file(data_dir(&cluster, 0).join("dismissed")).expect("the refusal is stored");
+    cluster.start_one(0);
+}
+
+#[test]
+fn a_recovered_node_does_not_start_beside_a_member_that_has_had_a_majority_since() {
+    let mut cluster = continue_beside_pending_recovery();
+    cluster.kill(2);
+    assert_recovery_does_not_start(cluster.setup(0).clone());
+}
+
+#[test]
+fn a_start_with_accept_damage_notices_a_majority_that_has_no_leader_yet() {
+    let mut cluster = Cluster::start_with("cluster.full_restart_timeout = 600000\n");
+    cluster.is_whole();
+    await_recorded_address(&cluster);
+    (0..3).for_each(|number| cluster.stop(number));
+    let log = std::fs::File::options().write(true).open(data_dir(&cluster, 0).join("log/00000000000000000001.log"));
+    log.and_then(|log| log.write_all_at(&[0; 64], 4096)).expect("the first frame is overwritten");
+    assert_recovers(&cluster, data_dir(&cluster, 0));
+    for number in [1, 2] {
+        cluster.begin_to_start(number);
+        eventually("the node listens for peers", || std::net::TcpStream::connect(cluster.address(number)).is_ok());
+    }
+    let mut setup = cluster.setup(0).clone();
+    setup.arguments.push("--accept-damage".into());
+    assert_recovery_does_not_start(setup);
 }
 
 #[test]

@@ -212,6 +212,11 @@ impl StoredFormation {
         }
     }
 
+    /// The cluster ID of the other members. A pending recovery has replaced it on this node.
+    pub fn cluster_id_of_members(&self) -> Id {
+        self.former_ids().first().copied().filter(|_| self.is_recovering()).unwrap_or_else(|| self.cluster_id())
+    }
+
     /// Whether this node must make itself the only member before it admits other nodes.
     pub fn is_recovering(&self) -> bool {
         matches!(&*self.state.lock(), State::Recovered { is_pending: true, .. })
@@ -222,8 +227,8 @@ impl StoredFormation {
     /// # Errors
     /// The record cannot be written.
     pub fn begin_recovery(self, new_id: Id) -> Result<(), StorageError> {
-        // The ID is unknown if the record was lost.
-        let current = (!self.is_forming()).then(|| self.cluster_id());
+        // The ID is unknown if the record was lost. No other node has that of a pending recovery.
+        let current = (!self.is_forming() && !self.is_recovering()).then(|| self.cluster_id());
         let former: Vec<Id> = current.into_iter().chain(self.former_ids()).take(MAX_FORMER_IDS).collect();
         store_recovered(&self.snapshots, RECOVERING, new_id, &former)
     }
