@@ -27,6 +27,11 @@ impl DiskFaults {
         self.0.add_bad_block(path, offset).expect("the file exists");
     }
 
+    /// Makes reads of bad blocks wait, as those of a disk that retries a sector do, or lets them fail.
+    pub fn hang_bad_reads(&self, do_hang: bool) {
+        self.0.set(Knob::HangBadReads, do_hang.into());
+    }
+
     /// Makes opening a file fail. The error also applies to the files of earlier calls.
     pub fn fail_open(&mut self, path: &Path, error: Errno) {
         self.0.add_bad_inode(path, error.raw_os_error(), false).expect("the file exists");

@@ -1,5 +1,6 @@
 //! The life of a broker, from its start to its end.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +18,12 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(20);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often that node checks its connections, and later its removal.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// A node that is about to leave waits this long for the next repair on another node. Repairs are retried every few seconds.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(15);
+/// The limit for all repairs together, because a failing disk can keep producing new corruption.
+const MAX_REPAIR_WAIT: Duration = Duration::from_secs(600);
+/// How often it asks the other nodes meanwhile.
+const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A node with its protocols and its administration.
 #[derive(Debug)]
@@ -86,28 +93,23 @@ impl Broker {
         self.node.settings()
     }
 
-    /// Takes this node out of its cluster. Returns when the others need it no more: it has to go on until then, as its vote may be needed. Its
-    /// data directory is to be emptied then; [`crate::is_leaving`] says of one that this was interrupted.
+    /// Removes this node from its cluster, and returns when the others no longer need its vote. The caller then empties the data
+    /// directory; [`crate::is_leaving`] shows that this was interrupted. The result names the nodes with unrepaired corruption. If there
+    /// are any, the caller must keep the data.
     ///
     /// # Errors
-    /// There is no majority of nodes, or it does not do without this one yet.
-    pub async fn leave_cluster(&self) -> Result<(), AdminError> {
+    /// The cluster has no majority, or still needs this node.
+    pub async fn leave_cluster(&self) -> Result<Vec<String>, AdminError> {
         let mark = |is_leaving| {
             let marked = durable::mark_leaving(&self.settings().data_dir, is_leaving);
             marked.map_err(|error| AdminError::Unavailable(format!("{}: {error}", self.settings().data_dir.display())))
         };
-        // A removal that is committed cannot be undone, and would take effect whenever enough nodes return.
-        if !durable::is_leaving(&self.settings().data_dir) {
-            // This node has just started, and may not have evaluated the alarms of its peers.
-            self.node.alarms().check();
-            let deadline = tokio::time::Instant::now() + CONNECT_TIMEOUT;
-            while let Some(reason) = self.obstacle_to_leaving() {
-                if tokio::time::Instant::now() >= deadline {
-                    return Err(AdminError::Unavailable(reason.into()));
-                }
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-            self.admin().check_room_for_leaving().await?;
+        self.check_leaving().await?;
+        let unrepaired = self.await_repairs_of_others().await;
+        // A node can have failed meanwhile.
+        self.check_leaving().await?;
+        if !unrepaired.is_empty() {
+            self.node.shards().keep_replicas();
         }
         mark(true)?;
         self.node.groups().avoid_leadership();
@@ -126,7 +128,43 @@ impl Broker {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        Ok(())
+        Ok(unrepaired)
+    }
+
+    /// Checks that the removal can complete. A committed one cannot be undone, and would take effect whenever enough nodes return.
+    async fn check_leaving(&self) -> Result<(), AdminError> {
+        if durable::is_leaving(&self.settings().data_dir) {
+            return Ok(());
+        }
+        // This node has just started, and may not have evaluated the alarms of its peers.
+        self.node.alarms().check();
+        let deadline = tokio::time::Instant::now() + CONNECT_TIMEOUT;
+        while let Some(reason) = self.obstacle_to_leaving() {
+            if tokio::time::Instant::now() >= deadline {
+                return Err(AdminError::Unavailable(reason.into()));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        self.admin().check_room_for_leaving().await
+    }
+
+    /// Waits for the repairs of the other nodes, for which this node can have the only intact copy. Returns the nodes that still need one.
+    async fn await_repairs_of_others(&self) -> Vec<String> {
+        let started = tokio::time::Instant::now();
+        let (mut reports, mut changed_at) = (BTreeMap::new(), started);
+        loop {
+            // A node that stops responding keeps its last report.
+            let previous = reports.clone();
+            reports.extend(self.admin().corruption_on_others().await);
+            reports.retain(|_, pending| !pending.is_empty());
+            if reports != previous {
+                changed_at = tokio::time::Instant::now();
+            }
+            if reports.is_empty() || changed_at.elapsed() >= REPAIR_TIMEOUT || started.elapsed() >= MAX_REPAIR_WAIT {
+                return reports.into_keys().collect();
+            }
+            tokio::time::sleep(REPAIR_POLL_INTERVAL).await;
+        }
     }
 
     /// Whether a group would lose its majority if the leaving nodes stopped. A two-node cluster has none from `stop_app` on.

@@ -471,6 +471,7 @@ impl Alarms {
         self.shards.set_disk_alarm(self.is_disk_short());
         let others = self.shards.peers().alarms_of_others();
         let disk_hangs = self.check_answers(others);
+        self.shards.watch_tasks();
         self.shards.peers().record_disk_alarms(DISK_HANGS, disk_hangs);
         for ((known, now), source) in announced.iter_mut().zip([memory_is_short, disk_is_short]).zip(["memory", "disk"])
         {

@@ -84,7 +84,7 @@ impl ShardManager {
         match epoch_of(view.term) < epoch {
             true if is_founder => Some(Step::FoundEpoch),
             true => founders.is_empty().then_some(if is_assigned { Step::JoinEpoch } else { Step::Discard }),
-            false => (!is_assigned && !is_founder).then_some(Step::Close),
+            false => (!is_assigned && !is_founder && !self.shards.keeps_replicas()).then_some(Step::Close),
         }
     }
 

@@ -284,7 +284,7 @@ pub(crate) async fn leave_cluster(
         tokio::select! {
             ready = timeout(LEAVE_PATIENCE, broker.ready()) => ready.ok().with_context(no_majority)??,
             // Others have forgotten it already.
-            _ = broker.node().dismissed() => return Ok(()),
+            _ = broker.node().dismissed() => return Ok(Vec::new()),
         }
         tokio::select! {
             left = broker.leave_cluster() => anyhow::Ok(left?),
@@ -303,8 +303,9 @@ pub(crate) async fn leave_cluster(
         left = left => left,
     };
     broker.node().close().await;
-    left?;
+    let unrepaired = left?;
     Ok(match broker.node().membership().dismissal() {
+        _ if !unrepaired.is_empty() => Removal::Unrepaired(unrepaired),
         None | Some(Dismissal::Removed(_)) => Removal::Replicated,
         Some(_) => Removal::Unreplicated,
     })
@@ -316,6 +317,8 @@ pub(crate) enum Removal {
     Replicated,
     /// The cluster continues without having removed the node, and can lack messages that the node has confirmed.
     Unreplicated,
+    /// These nodes have corrupt data, of which the node can have the only intact copy.
+    Unrepaired(Vec<String>),
 }
 
 /// What `warrenmq ctl` can ask of the node beside the broker. No secrets are in it.

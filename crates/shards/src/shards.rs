@@ -1,7 +1,9 @@
 //! Starts the shards of a node, and passes batches to them.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Deref;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -34,6 +36,10 @@ pub struct Shards {
     memory_shards: Vec<Mutex<MemoryShard>>,
     /// The tasks of the durable shards, by ID. Each is set when it starts, and the runtime owns it.
     durable_tasks: Vec<OnceLock<Weak<SharedTask>>>,
+    /// The shards whose replicas wait for a backup or for background work before they are deleted.
+    closing: Mutex<BTreeSet<ShardId>>,
+    /// See [`Shards::keep_replicas`].
+    keeps_replicas: AtomicBool,
     /// Held during [`crate::discarded::save_replica`]. Concurrent saves would compete for memory and disk space.
     pub(crate) replica_save: tokio::sync::Mutex<()>,
 }
@@ -65,7 +71,14 @@ impl Shards {
         let memory_shards =
             context.table().memory_slots().map(|it| Mutex::new(MemoryShard::new(it, &context))).collect();
         let durable_tasks = ShardId::all(ShardId::MAX_COUNT).map(|_| OnceLock::new()).collect();
-        Self { context, memory_shards, durable_tasks, replica_save: tokio::sync::Mutex::default() }
+        Self {
+            context,
+            memory_shards,
+            durable_tasks,
+            closing: Mutex::default(),
+            keeps_replicas: AtomicBool::new(false),
+            replica_save: tokio::sync::Mutex::default(),
+        }
     }
 
     /// The state that the shards share.
@@ -102,6 +115,33 @@ impl Shards {
     /// The highest ID of a queue in this node's replica of a shard. A deleted queue counts until the log has dropped it.
     pub fn highest_queue_id(&self, id: ShardId) -> Option<QueueId> {
         self.with_replica(id, |replica| replica.state().queues.logged_queues().map(|(queue, _)| queue).max())?
+    }
+
+    /// Makes a node that is leaving its cluster keep its replicas after their removal, until it stops.
+    pub fn keep_replicas(&self) {
+        self.keeps_replicas.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether [`Shards::keep_replicas`] was called.
+    pub fn keeps_replicas(&self) -> bool {
+        self.keeps_replicas.load(Ordering::Relaxed)
+    }
+
+    /// Whether this node is to store a shard again whose previous replica it has not deleted yet. Backups must then release their files.
+    pub fn is_closing_needed_replica(&self) -> bool {
+        let (closing, me) = (self.closing.lock().clone(), self.peers().me());
+        closing.into_iter().any(|shard| {
+            let map = self.membership().shard_map();
+            map.has_replica(shard, me) == Some(true) || map.founders(shard).contains(&me)
+        })
+    }
+
+    /// Makes this node transfer its leaderships while the task of a shard that it leads is blocked. Call it periodically.
+    pub fn watch_tasks(&self) {
+        let blocked = self.table().shard_ids().filter_map(|id| self.durable_task(id)?.blocked_for(self, id));
+        if let Some(duration) = blocked.max() {
+            self.groups().note_stall(duration);
+        }
     }
 
     fn durable_task(&self, id: ShardId) -> Option<Arc<SharedTask>> {
@@ -145,7 +185,9 @@ pub fn open_replica(shards: &Shards, id: ShardId) {
 /// therefore finds either the whole replica, or the tombstone and then completes the deletion.
 pub async fn close_replica(shards: &Shards, id: ShardId, tombstone: impl Future<Output = ()>) {
     let Some(task) = shards.durable_task(id) else { return };
+    shards.closing.lock().insert(id);
     let replica = task.detach_replica(shards, id).await;
+    shards.closing.lock().remove(&id);
     tombstone.await;
     blocking(move || replica.map(Replica::release)).await;
     shards.store().log().reclaim_dead_space();

@@ -29,7 +29,7 @@
 
 /* Zero disables each fault. */
 struct faults {
-    int64_t clock_offset_seconds, sync_delay_ms, disk_bytes, crash_after_segment_deletion, bad_block_count;
+    int64_t clock_offset_seconds, sync_delay_ms, disk_bytes, crash_after_segment_deletion, hang_bad_reads, bad_block_count;
     struct { int64_t device, inode, start; } bad_blocks[64];
     /* The errno for the files whose `start` is BAD_INODE, and whether it also affects stat, rename and unlink. */
     int64_t inode_error, lookups_fail;
@@ -152,6 +152,7 @@ ssize_t pread64(int file, void *bytes, size_t length, off64_t offset) {
         int64_t device = faults->bad_blocks[i].device, inode = faults->bad_blocks[i].inode, start = faults->bad_blocks[i].start;
         if (device != (int64_t)status.st_dev || inode != (int64_t)status.st_ino) continue;
         if (offset >= start + BLOCK_BYTES || offset + (off64_t)length <= start) continue;
+        while (offset >= start && faults->hang_bad_reads) usleep(10000);
         if (offset >= start) return errno = EIO, -1;
         length = start - offset;
     }

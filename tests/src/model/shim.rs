@@ -11,8 +11,8 @@ use tempfile::NamedTempFile;
 /// The size of a bad block. The control file has the same size, which covers `struct faults`.
 pub(crate) const BLOCK_BYTES: u64 = 4096;
 /// The positions of `bad_block_count` and `bad_blocks` in `struct faults`, in 64-bit words.
-const BAD_BLOCK_COUNT: u64 = 4;
-const BAD_BLOCKS: u64 = 5;
+const BAD_BLOCK_COUNT: u64 = 5;
+const BAD_BLOCKS: u64 = 6;
 /// The position of `inode_error`, which `lookups_fail` follows.
 const INODE_ERROR: u64 = BAD_BLOCKS + 3 * 64;
 
@@ -26,6 +26,8 @@ pub(crate) enum Knob {
     /// The size of the disk that holds the data directory.
     DiskBytes,
     CrashAfterSegmentDeletion,
+    /// While it is set, the read of a bad block does not return.
+    HangBadReads,
 }
 
 /// The faults of all nodes that [`Shim::attach`] has prepared. They last across restarts.

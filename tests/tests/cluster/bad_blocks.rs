@@ -1,5 +1,6 @@
 //! A block or inode that fails with EIO is corruption: a cluster repairs it. If no intact copy exists, only an operator discards it.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
@@ -92,6 +93,49 @@ fn a_repair_waits_for_disk_space_and_reports_the_amount() {
     assert!(!node.log().contains("replaced a stream segment"));
     node.ctl_ok(&["set_disk_free_limit", "1MB"]);
     (0..COUNT).for_each(|number| assert!(c.delivery().text() == body(number), "message {number}"));
+}
+
+#[test]
+fn a_leader_whose_read_hangs_transfers_its_leadership() {
+    let Some(mut faults) = DiskFaults::new() else { return };
+    let cluster = cluster(&faults);
+    let leader = cluster.node(0);
+    let (path, offset) = locate(&leader.data_dir().join("segments"), ".segment", 17);
+    faults.hang_bad_reads(true);
+    faults.add_bad_block(&path, offset);
+    let mut c = Wire::open(cluster.node(1));
+    c.call(qos(COUNT as u16));
+    c.send(consume("queue", "tag").with(|m| m.nowait = true));
+    eventually("the leader notices the read", || leader.log().contains("disk is slow"));
+    let mut bodies = BTreeSet::new();
+    while bodies.len() < COUNT {
+        let delivery = c.delivery();
+        bodies.insert(delivery.text().to_owned());
+        c.send(ack(delivery.method.delivery_tag));
+    }
+    assert!(bodies == (0..COUNT).map(body).collect());
+    faults.hang_bad_reads(false);
+}
+
+#[test]
+fn a_reset_keeps_the_data_while_another_node_waits_for_a_repair() {
+    let Some(mut faults) = DiskFaults::new() else { return };
+    let cluster = cluster(&faults);
+    let [node, leaving, _] = cluster.nodes();
+    let (path, offset) = locate(&node.data_dir().join("streams"), ".segment", 17);
+    // The repair waits for disk space.
+    node.ctl_ok(&["set_disk_free_limit", "1000000GB"]);
+    let problems = || String::from_utf8_lossy(&node.ctl(&["problems"]).stdout).into_owned();
+    eventually("the limit applies", || problems().contains("disk alarm"));
+    faults.add_bad_block(&path, offset);
+    let mut c = Wire::open(node);
+    c.call(qos(COUNT as u16));
+    c.call(consume("stream", "tag").with(|m| m.arguments = table([("x-stream-offset", text("first"))])));
+    eventually("the corruption is reported", || problems().contains("Node a has corrupt data"));
+    leaving.ctl_ok(&["stop_app"]);
+    let output = leaving.ctl_ok(&["reset"]);
+    assert!(output.contains("before-reset-1") && output.contains("corrupt data on a"), "{output}");
+    locate(&leaving.data_dir().join("before-reset-1/streams"), ".segment", 17);
 }
 
 #[test]

@@ -1,8 +1,9 @@
 //! Shards on subsets of nodes: growing, shrinking, replacing a node, recovering a shard, added shards and the standby.
 
 use std::collections::BTreeSet;
+use std::io::Read as _;
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use amq_protocol::protocol::confirm;
@@ -545,6 +546,29 @@ fn a_shrink_does_not_wait_for_a_frozen_disk() {
     });
     std::fs::remove_file(&file).expect("the file exists");
     assert_all_have(node, QUEUES, &["first", "second"]);
+}
+
+#[test]
+fn a_backup_is_cancelled_if_it_keeps_a_shard_from_returning_to_its_node() {
+    let cluster = start(4, FACTOR_3);
+    let node = cluster.node(0);
+    await_placement(node, "abcd", 3);
+    publish_to_all(node, QUEUES, &"x".repeat(500_000));
+    // The backup stalls, because its output is not read.
+    let mut command = Command::new(binary());
+    command
+        .args(["backup", "--to", "-", "--data-dir"])
+        .arg(node.data_dir())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null());
+    let mut backup = command.spawn().expect("the command runs");
+    backup.stdout.as_mut().expect("it is piped").read_exact(&mut [0]).expect("the copy has started");
+    node.ctl_ok(&["shrink", "a"]);
+    await_placement(node, "bcd", 3);
+    node.ctl_ok(&["grow", "a", "all"]);
+    await_placement(node, "abcd", 3);
+    eventually("the cause is reported", || node.log().contains("it must store a shard again"));
+    assert!(!backup.wait_with_output().expect("the command ends").status.success());
 }
 
 #[test]

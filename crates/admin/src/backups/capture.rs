@@ -17,6 +17,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 use topology::{QueueRecord, ShardId};
 
+use super::cancellation::Cancellation;
 use super::copy;
 use super::participant::{FinishedCapture, StartedCapture};
 use super::remote::{RemoteCapture, Step, on_all};
@@ -181,17 +182,16 @@ impl Admin {
         manifest.created_ms = clock::now_ms();
         let socket = connection.socket()?;
         let remote = remote.into_iter().map(|participant| participant.into_blocking(&records)).collect();
-        // A backup that starts during a disk alarm is not cancelled, so that a full node can be backed up.
-        let had_disk_space = copy::has_disk_space(&node);
+        let cancellation = Cancellation::new(&node);
         let (copying, copied) = oneshot::channel();
         let sent = on_thread(move || copy::send(&node, &socket, manifest, own, remote, copying))?;
         tokio::select! {
             biased;
             _ = copied => {}
-            () = copy::await_disk_shortage(&self.node), if had_disk_space => {
-                // The thread cannot check the alarm while it is blocked on the socket.
+            reason = cancellation.wait(&self.node) => {
+                // The thread cannot check that while it is blocked on the socket.
                 connection.shut_down();
-                bail!(copy::OUT_OF_SPACE);
+                bail!(reason);
             }
         }
         sent.await

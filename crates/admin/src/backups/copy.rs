@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::io::{self, BufWriter};
 use std::ops::ControlFlow;
 use std::os::unix::net::UnixStream;
-use std::time::Duration;
 
 use anyhow::Context as _;
 use backup::block::{Builder, Message};
@@ -20,15 +19,13 @@ use storage::{GroupId, StorageError};
 use stream::StreamCopy;
 use tokio::sync::oneshot;
 
+use super::cancellation::Cancellation;
 use super::participant::FinishedCapture;
 use super::remote::RemoteFrames;
 use super::{LastBackup, status};
 
 /// The most memory for the unfinished blocks of all queues.
 const MAX_PENDING_BYTES: usize = 32 << 20;
-/// How often the disk alarm is checked for a blocked copy. A copy that is not blocked has this long to report the alarm to the command.
-const ALARM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-pub(super) const OUT_OF_SPACE: &str = "the node ran out of disk space, and cancelled the backup to free its log files";
 
 /// Where the messages of a manifest entry are.
 pub(super) enum Messages {
@@ -43,28 +40,13 @@ pub(super) type Sink<'a> = dyn FnMut(&Header, &[u8]) -> io::Result<()> + 'a;
 pub(super) struct Output<'a> {
     sink: &'a mut Sink<'a>,
     node: &'a Node,
-    had_disk_space: bool,
+    cancellation: Cancellation,
     missing: Missing,
-}
-
-pub(super) fn has_disk_space(node: &Node) -> bool {
-    !node.store().is_full() && !node.alarms().local().contains(&("disk", true))
-}
-
-/// Returns when the node lacks disk space at two consecutive checks.
-pub(super) async fn await_disk_shortage(node: &Node) {
-    loop {
-        let was_short = !has_disk_space(node);
-        tokio::time::sleep(ALARM_CHECK_INTERVAL).await;
-        if was_short && !has_disk_space(node) {
-            return;
-        }
-    }
 }
 
 impl<'a> Output<'a> {
     pub(super) fn new(node: &'a Node, sink: &'a mut Sink<'a>) -> Self {
-        Self { sink, node, had_disk_space: has_disk_space(node), missing: Missing::new() }
+        Self { sink, node, cancellation: Cancellation::new(node), missing: Missing::new() }
     }
 
     /// The messages that were omitted.
@@ -80,9 +62,8 @@ impl<'a> Output<'a> {
     }
 
     fn write(&mut self, header: &Header, payload: &[u8]) -> io::Result<()> {
-        // The log is not compacted during a backup. Publishers take precedence when that fills the disk.
-        if self.had_disk_space && !has_disk_space(self.node) {
-            return Err(io::Error::other(OUT_OF_SPACE));
+        if let Some(reason) = self.cancellation.reason(self.node) {
+            return Err(io::Error::other(reason));
         }
         (self.sink)(header, payload)
     }

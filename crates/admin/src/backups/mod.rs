@@ -4,6 +4,7 @@
 //! also ends the thread.
 
 mod batches;
+mod cancellation;
 mod capture;
 mod connected_clients;
 mod copies;

@@ -16,7 +16,8 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 use topology::ShardId;
 
-use super::copy::{OUT_OF_SPACE, Output, Part, Selection, Wanted, has_disk_space};
+use super::cancellation::Cancellation;
+use super::copy::{Output, Part, Selection, Wanted};
 use super::participant::{FinishedCapture, StartedCapture};
 use super::remote::{BackupRequest, FAILED, KEEP_ALIVE_INTERVAL, SUCCEEDED, Step};
 use super::{on_thread, read_barrier};
@@ -39,7 +40,7 @@ enum Stage {
     Finished(FinishedCapture),
     /// A thread reads the messages. It ends when the receiver is dropped.
     Copying(Pieces),
-    OutOfSpace,
+    Cancelled(&'static str),
 }
 
 struct Session {
@@ -80,17 +81,18 @@ impl BackupSessions {
     }
 }
 
-/// Ends a session when it expires. Releases its files when the disk alarm is raised, because its thread may be waiting for its turn.
-async fn supervise(shared: Weak<Administration>, id: (u64, u64), had_disk_space: bool) {
+/// Ends a session when it expires. Releases its files when the backup is cancelled, because its thread may be waiting for its turn.
+async fn supervise(shared: Weak<Administration>, id: (u64, u64), cancellation: Cancellation) {
     loop {
         sleep(KEEP_ALIVE_INTERVAL).await;
         let Some(shared) = shared.upgrade() else { return };
-        let is_out_of_space = had_disk_space && !has_disk_space(&shared.node);
+        let reason = cancellation.reason(&shared.node);
         let (is_expired, _released) = {
             let mut sessions = shared.backup_sessions.0.lock();
             let Some(session) = sessions.get_mut(&id) else { return };
-            let released = session.stage.as_mut().filter(|_| is_out_of_space);
-            (session.used_at.elapsed() > SESSION_TIMEOUT, released.map(|it| std::mem::replace(it, Stage::OutOfSpace)))
+            let released =
+                session.stage.as_mut().zip(reason).map(|(it, reason)| std::mem::replace(it, Stage::Cancelled(reason)));
+            (session.used_at.elapsed() > SESSION_TIMEOUT, released)
         };
         if is_expired {
             tracing::warn!("released the files of a backup: the coordinating node has stopped responding");
@@ -128,7 +130,7 @@ impl Admin {
             Step::Start => {
                 let shards = stored_shards()?;
                 sessions.open(id)?;
-                tokio::spawn(supervise(Arc::downgrade(&self.shared), id, has_disk_space(node)));
+                tokio::spawn(supervise(Arc::downgrade(&self.shared), id, Cancellation::new(node)));
                 (Stage::Started(StartedCapture::new(node, shards).await), null)
             }
             step => continue_session(node, sessions.with(id, Option::take)?, step).await?,
@@ -163,7 +165,7 @@ async fn continue_session(node: &Arc<Node>, stage: Option<Stage>, step: Step) ->
             };
             (Stage::Copying(pieces), piece)
         }
-        (Some(Stage::OutOfSpace), _) => bail!(OUT_OF_SPACE),
+        (Some(Stage::Cancelled(reason)), _) => bail!(reason),
         _ => bail!("the steps of the backup are out of order"),
     })
 }

@@ -1,16 +1,30 @@
 //! Problems with the stored data of a node: corruption, recent repairs and a catch-up in progress.
 
 use runtime::clock;
+use serde_json::Value;
 
 use super::{Problem, Severity, size};
 use crate::Admin;
+use crate::request::Request;
 
 /// A repair is listed for this many milliseconds, because it can be the first sign of a failing disk.
 const REPAIR_LISTED_MS: u64 = 24 * 3600 * 1000;
 /// A loss is listed for this many milliseconds, so that it outlasts a long catch-up and a weekend.
 const LOSS_LISTED_MS: u64 = 7 * 24 * 3600 * 1000;
 
+/// The kind of problem for corruption that waits for a repair.
+const CORRUPTION: &str = "corruption";
+
 impl Admin {
+    /// The name of each other node that responds, with its reports of corrupt data that waits for a repair.
+    pub async fn corruption_on_others(&mut self) -> Vec<(String, Vec<Value>)> {
+        let report = |answer: &Value| {
+            let pending = answer["problems"].as_array()?.iter().filter(|problem| problem["kind"] == CORRUPTION);
+            Some((answer["node"].as_str()?.to_owned(), pending.map(|problem| problem["cause"].clone()).collect()))
+        };
+        self.ask_others(&Request::Problems).await.iter().filter_map(report).collect()
+    }
+
     pub(super) fn problems_of_stored_data(&self) -> Vec<Problem> {
         let (integrity, node) = (self.integrity(), self.own_name().unwrap_or_default());
         let problem = |kind, severity, title: String, cause: String, next_step: &str, since_ms| Problem {
@@ -49,7 +63,7 @@ impl Admin {
                 ),
             };
             problems.push(problem(
-                "corruption",
+                CORRUPTION,
                 Severity::Critical,
                 title,
                 cause,

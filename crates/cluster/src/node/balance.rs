@@ -124,6 +124,16 @@ impl Node {
             && self.peers.stalled().any(|it| it == peer)
     }
 
+    /// Records that a read or a write is overdue by `delay`. This node then avoids leadership for `recovered_after`.
+    pub fn note_stall(&mut self, delay: Duration, now: Duration) {
+        if self.stalled_at.replace(now).is_none() {
+            tracing::warn!(
+                ?delay,
+                "disk is slow; transferring leadership to nodes with faster disks, if there are any"
+            );
+        }
+    }
+
     pub(super) fn watch_disk(&mut self, now: Duration) {
         self.blocked_peers.retain(|_, at| now.saturating_sub(*at) <= self.config.recovered_after);
         self.frozen_peers.retain(|peer| self.blocked_peers.contains_key(peer));
@@ -134,12 +144,7 @@ impl Node {
         }
         self.is_frozen = !is_full && late_by >= self.config.election_timeout() * FROZEN_AFTER;
         if is_full || late_by > self.config.stall_after {
-            if self.stalled_at.is_none() {
-                tracing::warn!(
-                    write_delay = ?late_by, "disk is slow; transferring leadership to nodes with faster disks, if there are any"
-                );
-            }
-            self.stalled_at = Some(now);
+            self.note_stall(late_by, now);
         } else if self.stalled_at.is_some_and(|at| now.saturating_sub(at) > self.config.recovered_after) {
             tracing::info!("disk latency is back to normal");
             self.stalled_at = None;

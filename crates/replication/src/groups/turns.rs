@@ -63,6 +63,11 @@ impl Groups {
         self.with_node(|node, now| node.note_blocked_peers(&full, frozen, now));
     }
 
+    /// See [`cluster::Node::note_stall`].
+    pub fn note_stall(&self, duration: Duration) {
+        self.with_node(|node, now| node.note_stall(duration, now));
+    }
+
     /// The connected nodes, except those with a frozen disk.
     pub fn writable_peers(&self) -> Vec<MemberId> {
         let mut peers = self.peers.connected();

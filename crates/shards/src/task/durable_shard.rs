@@ -15,6 +15,7 @@ use tokio::runtime::Handle;
 use topology::ShardId;
 
 use super::ShardTask;
+use super::turn_watch::TurnWatch;
 use crate::catch_up::{Follower, Transfers};
 use crate::connections::Disk;
 use crate::context::ShardContext;
@@ -27,8 +28,11 @@ const DETACH_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A turn is shorter than this. After a longer wait for the lock, its holder may be waiting for the disk.
 const LONG_LOCK_WAIT: Duration = Duration::from_millis(10);
 
-/// The holder of the lock runs a turn.
-pub(crate) struct SharedTask(Mutex<ShardTask>);
+pub(crate) struct SharedTask {
+    /// The holder of the lock runs a turn.
+    task: Mutex<ShardTask>,
+    watch: TurnWatch,
+}
 
 pub(crate) fn with_replica<T>(context: &ShardContext, id: ShardId, call: impl FnOnce(&mut Replica) -> T) -> Option<T> {
     let shared: Arc<dyn Any> = context.table().local_replica(id)?;
@@ -40,14 +44,15 @@ async fn run(shared: Arc<SharedTask>, mailbox: Arc<Mailbox<ShardInput>>) {
     shared.between_turns(&mut |transfers, state| transfers.compact_incoming(state));
     let (mut timer, mut yield_policy) = (clock::Timer::default(), YieldPolicy::default());
     loop {
-        wait_for_input(&mailbox, &mut timer, shared.next_wake_up()).await;
-        yield_policy.pause(&mailbox, shared.turn(&mailbox)).await;
+        wait_for_input(&mailbox, &mut timer, shared.watch.during(|| shared.next_wake_up())).await;
+        yield_policy.pause(&mailbox, shared.watch.during(|| shared.turn(&mailbox))).await;
     }
 }
 
 impl SharedTask {
     pub(crate) fn start(context: &Arc<ShardContext>, id: ShardId, restored: Option<Restored>) -> Weak<Self> {
-        let shared = Arc::new(Self(Mutex::new(ShardTask::new(Arc::clone(context), context.table().durable_slot(id)))));
+        let task = Mutex::new(ShardTask::new(Arc::clone(context), context.table().durable_slot(id)));
+        let shared = Arc::new(Self { task, watch: TurnWatch::default() });
         if let Some(restored) = restored {
             shared.attach_replica(context, id, restored);
         }
@@ -82,8 +87,13 @@ impl SharedTask {
         }
     }
 
+    /// See [`TurnWatch::blocked_for`].
+    pub(crate) fn blocked_for(&self, context: &ShardContext, id: ShardId) -> Option<Duration> {
+        self.watch.blocked_for(context.peers().now(), || context.groups().status(id).is_some_and(|view| view.leading))
+    }
+
     fn lock(&self) -> MutexGuard<'_, ShardTask> {
-        self.0.try_lock_for(LONG_LOCK_WAIT).unwrap_or_else(|| background::in_place(|| self.0.lock()))
+        self.task.try_lock_for(LONG_LOCK_WAIT).unwrap_or_else(|| background::in_place(|| self.task.lock()))
     }
 
     /// Records and returns the deadline for which the task will sleep.
@@ -109,7 +119,7 @@ impl SharedTask {
 impl InlineTurn for SharedTask {
     fn take_turn(&self, mailbox: &Mailbox<ShardInput>, runtime: &Handle, limits: InlineLimits) -> bool {
         let _abort_on_panic = AbortOnPanic::new();
-        let Some(mut task) = self.0.try_lock() else {
+        let Some(mut task) = self.task.try_lock() else {
             mailbox.wake();
             return false;
         };

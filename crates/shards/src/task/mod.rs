@@ -2,6 +2,7 @@
 
 pub(crate) mod durable_shard;
 pub(crate) mod remote_memory;
+mod turn_watch;
 
 use std::sync::Arc;
 
