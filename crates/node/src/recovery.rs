@@ -256,9 +256,7 @@ pub async fn check_majority_is_lost(settings: &Settings) -> Result<(), StartErro
             .unwrap_or_default();
     }
     // The members can have changed since this copy was written, so their leader is asked too.
-    if shows_majority(settings, me, &running)
-        || replication::has_majority_without(own, me, &former_ids, addresses).await?
-    {
+    if shows_majority(settings, &running) || replication::has_majority_without(own, me, &former_ids, addresses).await? {
         let dir = &settings.data_dir;
         if let Err(error) = durable::dismiss(dir, &StartError::MajorityReturned.to_string()) {
             tracing::error!(%error, "cannot store the refusal of the recovery; keep this node stopped");
@@ -269,8 +267,8 @@ pub async fn check_majority_is_lost(settings: &Settings) -> Result<(), StartErro
 }
 
 /// Whether the running members are a majority, even without a leader. One fewer is enough if they have elected a leader that this
-/// node has missed: they may have confirmed messages since [`begin`], and with this node they could have kept them.
-fn shows_majority(settings: &Settings, me: MemberId, running: &[RunningNode]) -> bool {
+/// node has missed: they may have confirmed messages since [`begin`].
+fn shows_majority(settings: &Settings, running: &[RunningNode]) -> bool {
     let stored = crate::startup_repair::open_existing(&settings.data_dir).and_then(|(identity, _, _lock)| {
         let log = readable_log(settings, identity)?;
         let voters = cluster::stored_members(&log, METADATA).ok()??.voters;
@@ -282,7 +280,7 @@ fn shows_majority(settings: &Settings, me: MemberId, running: &[RunningNode]) ->
     let present: Vec<_> = with_data().filter(|node| voters.contains(&node.id)).collect();
     // A node that holds a lease reports no log end.
     let has_missed_leader = present.iter().any(|node| node.metadata_end.is_none_or(|end| end.0 > term));
-    2 * (present.len() + usize::from(has_missed_leader && voters.contains(&me))) > voters.len()
+    2 * (present.len() + usize::from(has_missed_leader)) > voters.len()
 }
 
 pub(crate) fn stored_formation(settings: &Settings, snapshots: Snapshots) -> Result<StoredFormation, StorageError> {

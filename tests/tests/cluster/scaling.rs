@@ -642,6 +642,22 @@ fn a_standby_is_not_recovered_while_the_metadata_has_a_majority() {
 }
 
 #[test]
+fn a_recovered_standby_does_not_start_beside_a_voter_that_has_had_a_majority_since() {
+    let mut cluster = start(3, "");
+    join(&mut cluster, "d", "cluster.standby = true\n", 0);
+    eventually("the standby has all data", || cluster.status(0).matches("has all data").count() == 4);
+    (0..4).for_each(|number| cluster.kill(number));
+    let (succeeded, report) = recover(&cluster, 3, &[]);
+    assert!(succeeded, "{report}");
+    (0..3).for_each(|number| cluster.begin_to_start(number));
+    (0..3).for_each(|number| cluster.start_one(number));
+    publish_to_all(cluster.node(0), 1, "first");
+    (1..3).for_each(|number| cluster.kill(number));
+    let refusal = Node::try_start(cluster.setup(3).clone()).err().expect("the voter has newer data");
+    assert!(refusal.reason().contains("the other members have a majority again"), "{}", refusal.reason());
+}
+
+#[test]
 fn a_node_that_reaches_only_the_standby_loses_its_exclusive_queues() {
     let (mut cluster, proxies) = Cluster::start_with_proxies("", |_| {});
     join(&mut cluster, "d", "cluster.standby = true\n", 0);
