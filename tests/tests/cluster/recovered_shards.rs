@@ -42,8 +42,9 @@ fn publish_to_streams(node: &Node, body: &str) {
     client.all_confirmed(1..=SHARDS as u64);
 }
 
-/// Recovers shard 0 from a voter that has missed the message "second". Returns the number of a node that kept running.
-fn recover_from_outdated_voter(cluster: &mut Cluster, voters: &[usize]) -> usize {
+/// Recovers shard 0 from a voter that has missed the message "second". Returns the number of a node that kept running,
+/// and a queue of the shard.
+fn recover_from_outdated_voter(cluster: &mut Cluster, voters: &[usize]) -> (usize, String) {
     let observer = (0..5).find(|node| !voters.contains(node)).expect("two nodes have no replica");
     let publish = |node: &Node, body| {
         publish_to_all(node, SHARDS, body);
@@ -62,15 +63,20 @@ fn recover_from_outdated_voter(cluster: &mut Cluster, voters: &[usize]) -> usize
     // A running standby would become the source of the recovery.
     cluster.kill(STANDBY);
     cluster.start_one(voters[2]);
+    let mut report = String::new();
     eventually("the shard is recovered", || {
-        cluster.node(observer).ctl(&["recover_shard", "0", "--accept-loss"]).status.success()
+        let output = cluster.node(observer).ctl(&["recover_shard", "0", "--accept-loss"]);
+        report = String::from_utf8_lossy(&output.stdout).into_owned();
+        output.status.success()
     });
-    observer
+    let queue = (0..SHARDS).map(|number| format!("q{number}")).find(|queue| report.contains(&format!("'{queue}'")));
+    (observer, queue.expect("the shard has a queue"))
 }
 
 fn saved_files(node: &Node) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(node.data_dir().join("discarded")).into_iter().flatten();
-    entries.map(|entry| entry.expect("it is readable").path()).collect()
+    let paths = entries.map(|entry| entry.expect("it is readable").path());
+    paths.filter(|path| path.extension().is_some_and(|it| it == "json")).collect()
 }
 
 fn await_discard(node: &Node) {
@@ -80,8 +86,11 @@ fn await_discard(node: &Node) {
 #[test]
 fn former_replicas_and_a_standby_save_the_messages_that_a_recovery_has_given_up() {
     let (mut cluster, voters) = start();
-    let observer = recover_from_outdated_voter(&mut cluster, &voters);
+    let (observer, _) = recover_from_outdated_voter(&mut cluster, &voters);
     cluster.start_missing();
+    // A restore fails if a replica of its node moves away while it starts.
+    await_placement(cluster.node(observer), "abcde", 3);
+    await_all_data(&cluster, observer, 6);
     let mut client = Wire::open(cluster.node(observer));
     client.call(queue_declare("found").with(|m| m.durable = true));
     for node in [voters[0], voters[1], STANDBY].map(|number| cluster.node(number)) {
@@ -91,7 +100,9 @@ fn former_replicas_and_a_standby_save_the_messages_that_a_recovery_has_given_up(
         for prefix in ["messages of queue 'q", "messages of queue 's"] {
             assert!(problems.contains(prefix), "{problems}");
         }
-        assert!(files.len() >= 2, "{files:?}");
+        // Each file has a record of its queue's name.
+        let all_files = std::fs::read_dir(node.data_dir().join("discarded")).expect("it exists").count();
+        assert!(files.len() >= 2 && all_files == 2 * files.len(), "{files:?}");
         for file in files {
             let mut command = Command::new(binary());
             command.args(["restore", "--queue", "found", "--from"]).arg(&file);
@@ -101,6 +112,18 @@ fn former_replicas_and_a_standby_save_the_messages_that_a_recovery_has_given_up(
             assert_eq!(bodies, ["first", "second"], "{}", file.display());
         }
     }
+}
+
+#[test]
+fn a_former_replica_saves_a_queue_that_was_deleted_after_the_recovery() {
+    let (mut cluster, voters) = start();
+    let (observer, queue) = recover_from_outdated_voter(&mut cluster, &voters);
+    cluster.node(observer).ctl_ok(&["delete_queue", &queue]);
+    cluster.start_one(voters[0]);
+    let node = cluster.node(voters[0]);
+    await_discard(node);
+    let problems = String::from_utf8_lossy(&node.ctl(&["problems"]).stdout).into_owned();
+    assert!(problems.contains("has messages of a queue that the cluster does not have"), "{problems}");
 }
 
 #[test]
@@ -126,7 +149,7 @@ fn a_former_replica_saves_nothing_if_the_recovered_shard_has_its_log() {
 #[test]
 fn a_standby_without_disk_space_for_the_files_still_copies_the_recovered_shard() {
     let (mut cluster, voters) = start();
-    let observer = recover_from_outdated_voter(&mut cluster, &voters);
+    let (observer, _) = recover_from_outdated_voter(&mut cluster, &voters);
     cluster.configure(STANDBY, "disk_free_limit.absolute = 1000000GB");
     cluster.start_missing();
     let standby = cluster.node(STANDBY);
@@ -135,4 +158,19 @@ fn a_standby_without_disk_space_for_the_files_still_copies_the_recovered_shard()
     assert_eq!(saved_files(standby), Vec::<PathBuf>::new());
     standby.ctl_ok(&["set_disk_free_limit", "50MB"]);
     await_all_data(&cluster, observer, 6);
+}
+
+#[test]
+fn the_saved_files_take_at_most_half_of_the_spare_disk_space() {
+    let (mut cluster, voters) = start();
+    recover_from_outdated_voter(&mut cluster, &voters);
+    // A sparse file stands for the files of earlier saves. It is larger than the free space.
+    let directory = cluster.setup(STANDBY).data_dir.as_ref().expect("each node has its own").join("discarded");
+    std::fs::create_dir(&directory).expect("it is new");
+    let size = rustix::fs::statvfs(&directory).map(|it| it.f_blocks * it.f_frsize).expect("it exists");
+    std::fs::File::create(directory.join("earlier")).and_then(|file| file.set_len(size)).expect("it is sparse");
+    cluster.start_missing();
+    await_discard(cluster.node(STANDBY));
+    assert!(cluster.node(STANDBY).log().contains("no disk space to save a queue"));
+    assert_eq!(saved_files(cluster.node(STANDBY)), Vec::<PathBuf>::new());
 }

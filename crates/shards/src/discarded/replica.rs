@@ -15,18 +15,19 @@ use stream::{Entries, HEADER_BYTES};
 use topology::ShardId;
 
 use super::file::PendingFile;
-use super::{DIRECTORY, Files, Line, RETRY_INTERVAL, lines_of_entry, message_file, read};
+use super::{DIRECTORY, Files, Line, RETRY_INTERVAL, lines_of_entry, message_file, read, write_name};
 use crate::context::{ShardContext, blocking};
 use crate::shards::Shards;
 
-/// The free space that the files leave above `disk_free_limit`, so that they do not raise the disk alarm.
-const MARGIN_BYTES: u64 = 32 << 20;
+/// The write-ahead log needs room for this many further files, in addition to `disk_free_limit`.
+const SPARE_LOG_FILES: u64 = 2;
 /// The free space is checked again after this many bytes.
 const SPACE_CHECK_BYTES: usize = 1 << 20;
 
 /// Writes one file for each queue and stream of a fenced replica. Returns `false` if the attempt must be repeated.
 ///
-/// The queues that do not fit on the disk are omitted, because the node needs that space for the new copy of the shard.
+/// The files can be much larger than the replica, and a disk alarm would block all publishers. A queue is therefore omitted if the
+/// `discarded` directory would become larger than the spare disk space that remains.
 pub async fn save_replica(shards: &Arc<Shards>, shard: ShardId) -> bool {
     let turn = shards.replica_save.lock().await;
     let (context, pinned) = (Arc::clone(shards.context()), shards.pin_files());
@@ -57,8 +58,12 @@ fn write_queues(
         or_empty(read(store.log(), group, &mut next, status.last, &mut tail))?;
         next = next.next();
     }
-    let mut queues: Vec<QueueId> = context.queues_of_shard(shard).1.into_iter().map(|(queue, _)| queue).collect();
-    queues.sort_by_key(|queue| queue.is_stream());
+    // The metadata can lack a queue, because a restore has replaced it since the recovery.
+    let mut queues: Vec<QueueId> = captured.keys().chain(tail.keys().map(|(queue, _)| queue)).copied().collect();
+    queues.sort_by_key(|queue| (queue.is_stream(), *queue));
+    queues.dedup();
+    let existing = store.fs().list(&store.dir().join(DIRECTORY)).unwrap_or_default();
+    let mut saved_bytes: u64 = existing.iter().map(|file| file.bytes).sum();
     for queue in queues {
         let stem = format!("queue-{}-{term}-{}-replica", queue.0, status.last.0);
         let names = [false, true].map(|is_compressed| message_file(&stem, is_compressed));
@@ -66,21 +71,31 @@ fn write_queues(
         if store.fs().open(&store.dir().join(DIRECTORY).join(&names[0])).is_ok() {
             continue;
         }
-        let mut output = Output { context, names, files: BTreeMap::new(), unchecked_bytes: SPACE_CHECK_BYTES };
+        let mut output =
+            Output { context, names, files: BTreeMap::new(), saved_bytes, unchecked_bytes: SPACE_CHECK_BYTES };
         let written = match captured.remove(&queue) {
             Some(_) if queue.is_stream() => output.write_stream(queue),
             Some(contents) => output.write_queue(group, queue, &contents),
             None => Ok(()),
         };
         let mut lines = [false, true].into_iter().filter_map(|kind| tail.remove(&(queue, kind))).flatten();
-        match written.and_then(|()| lines.try_for_each(|line| output.write(&line))).and_then(|()| output.commit()) {
+        match written.and_then(|()| lines.try_for_each(|line| output.write(&line))).and_then(|()| output.commit(queue))
+        {
             Err(error) if error.is_full() => {
-                tracing::error!(%shard, queue = queue.0, "no disk space to save a queue of a discarded replica");
+                let (vhost, name) = name_of(context, queue).unwrap_or_default();
+                tracing::error!(%shard, vhost, name, "no disk space to save a queue of a discarded replica");
             }
-            result => result?,
+            result => saved_bytes = result?,
         }
     }
     Ok(())
+}
+
+/// The virtual host and the name of a queue that the metadata has.
+fn name_of(context: &ShardContext, queue: QueueId) -> Option<(String, String)> {
+    let vhost = context.directory().vhost_of(queue)?;
+    let name = vhost.read().find_queue_by_id(queue)?.name.to_string();
+    Some((vhost.name().to_owned(), name))
 }
 
 /// Omits data that is corrupt, or that an incomplete catch-up has deleted.
@@ -101,6 +116,8 @@ struct Output<'a> {
     names: [String; 2],
     /// Each file with its number of lines, by whether it holds compressed batches.
     files: BTreeMap<bool, (PendingFile<'a>, u64)>,
+    /// The size of the `discarded` directory, including these files.
+    saved_bytes: u64,
     /// The bytes since the last check of the free space.
     unchecked_bytes: usize,
 }
@@ -113,9 +130,11 @@ impl<'a> Output<'a> {
     /// Fails unless the disk has room for this many further bytes.
     fn check_space(&self, bytes: u64) -> Result<(), StorageError> {
         let store = self.store();
-        let reserved = self.context.integrity().disk_free_limit().saturating_add(MARGIN_BYTES);
+        let log_bytes = SPARE_LOG_FILES * u64::from(self.context.settings().log_file_bytes);
+        let spare =
+            |free: u64| free.saturating_sub(self.context.integrity().disk_free_limit()).saturating_sub(log_bytes);
         match store.fs().free_bytes(store.dir()) {
-            Ok(free) if bytes > free.saturating_sub(reserved) => {
+            Ok(free) if self.saved_bytes + bytes > spare(free).saturating_sub(bytes) => {
                 Err(StorageError::Full { dir: store.dir().to_owned() })
             }
             _ => Ok(()),
@@ -144,7 +163,8 @@ impl<'a> Output<'a> {
 
     fn write_stream(&mut self, stream: QueueId) -> Result<(), StorageError> {
         self.check_space(self.context.stream_status(stream).map_or(0, |status| status.bytes))?;
-        let (copy, mut written) = (self.store().streams().of(stream.0).copy(), Ok(()));
+        let Some(stream) = self.store().streams().find(stream.0) else { return Ok(()) };
+        let (copy, mut written) = (stream.copy(), Ok(()));
         let visited = copy.for_each_chunk(0, |chunk| {
             let data = chunk.bytes.get(HEADER_BYTES + usize::from(chunk.header.filter_bytes)..).unwrap_or_default();
             written = Entries::new(data).flat_map(lines_of_entry).try_for_each(|line| self.write(&line));
@@ -169,15 +189,20 @@ impl<'a> Output<'a> {
             }
         };
         *lines += 1;
+        self.saved_bytes += text.len() as u64;
         file.append(&text)
     }
 
-    /// The file for messages is the last one, because its existence shows that the queue is saved.
-    fn commit(self) -> Result<(), StorageError> {
+    /// The file for messages is the last one, because its existence shows that the queue is saved. Returns the size of the directory.
+    fn commit(self, queue: QueueId) -> Result<u64, StorageError> {
+        // After a reset, another cluster can give the ID to another queue.
+        if let Some((vhost, name)) = name_of(self.context, queue).filter(|_| !self.files.is_empty()) {
+            write_name(self.store(), queue, &vhost, &name)?;
+        }
         for (file, messages) in self.files.into_values().rev() {
             let path = file.commit()?;
             tracing::warn!(file = %path.display(), messages, "saved the messages of a discarded replica");
         }
-        Ok(())
+        Ok(self.saved_bytes)
     }
 }
