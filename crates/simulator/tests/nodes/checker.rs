@@ -76,7 +76,7 @@ struct Queue {
 }
 
 /// The longest time from the end of a partition to the arrival of what was sent before it.
-const MAX_TRANSIT_MS: u64 = 150;
+pub(super) const MAX_TRANSIT_MS: u64 = 150;
 
 /// The checker.
 #[derive(Debug)]
@@ -154,8 +154,8 @@ impl Checker {
         let is_overtaken = |last: Holder| last.since <= torn_at || (last.is_redelivered && !delivered.redelivered);
         let is_from_before_partition = now <= torn_at + MAX_TRANSIT_MS
             && message.seen_by.is_some_and(|last| last.host != host && is_overtaken(last));
-        // A delivery that the network has held counts from the partition.
-        let since = if is_from_before_partition && !delivered.redelivered { torn_at } else { now };
+        // A delivery that the network may have held counts from the partition. The next leader can have requeued its message.
+        let since = if now <= torn_at + MAX_TRANSIT_MS && !delivered.redelivered { torn_at } else { now };
         if since < now {
             message.overtaken.push((host, now));
         }

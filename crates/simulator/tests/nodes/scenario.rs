@@ -140,6 +140,8 @@ pub(super) fn run_plan(seed: u64, plan: Plan) -> Summary {
     let placement = scenario.world.is_partial().then(|| scenario.await_stable_placement());
     scenario.verify_claims();
     scenario.verify_auto_delete();
+    // The messages of a node's closed clients return to their queues only when its half-open connections have been replaced.
+    scenario.until(RECOVERY_MS, "the connections are not stable", |it| it.world.has_stable_links());
     let replicas = scenario.compare_replicas();
     scenario.drain(&replicas);
     scenario.verify_closed_replicas();

@@ -4,6 +4,7 @@
 //! millisecond they do; then the runtime's clock goes on, for it is idle. To kill a node is to drop its runtime.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::rc::Rc;
@@ -21,6 +22,7 @@ use storage::{SimFs, SimRng};
 use tokio::runtime::{Builder, Runtime};
 use topology::ShardId;
 
+use crate::checker::MAX_TRANSIT_MS;
 use crate::faults::Faults;
 use crate::wire::Wire;
 
@@ -280,6 +282,8 @@ pub(super) struct World {
     pub(super) faults: Faults,
     /// By host: the last moment at which a leader may not have known of its clients, and may have given others what they had.
     pub(super) torn_at: Vec<u64>,
+    /// By pair of hosts: the last time at which their running nodes were disconnected.
+    apart_at: BTreeMap<(usize, usize), u64>,
     /// By host: the shards that it led in the last step.
     led_shards: Vec<Vec<ShardId>>,
     /// The last moment at which a node began or ceased to lead a shard.
@@ -312,6 +316,7 @@ impl World {
             blocked_until,
             faults,
             torn_at: vec![0; hosts.len()],
+            apart_at: BTreeMap::new(),
             led_shards: Vec::new(),
             leader_changed_at: 0,
             digest: DefaultHasher::new(),
@@ -422,28 +427,36 @@ impl World {
         self.wires.push(wire);
     }
 
+    /// Whether all running nodes have been connected for a round trip. A connection that its peer refuses does not last that long.
+    pub(super) fn has_stable_links(&self) -> bool {
+        self.apart_at.values().all(|at| at + 2 * MAX_TRANSIT_MS < self.now)
+    }
+
     /// Records leader changes, and when nodes were paused or disconnected from a leader.
     fn look_at_links(&mut self) {
         let led_by = |host| self.process(host).map(Process::led_shards).unwrap_or_default();
         let led_shards: Vec<_> = (0..self.hosts.len()).map(led_by).collect();
+        let is_blocked = |from: usize, to: usize| self.blocked_until[from][to] >= self.now;
+        let knows = |one: &Process, other: &Process| one.node.peers().connected().contains(&other.node.peers().me());
+        let is_apart = |&(host, other): &(usize, usize)| {
+            let (Some(process), Some(peer)) = (self.process(host), self.process(other)) else { return false };
+            is_blocked(host, other) || is_blocked(other, host) || !knows(process, peer) || !knows(peer, process)
+        };
+        let hosts = 0..self.hosts.len();
+        let pairs = hosts.clone().flat_map(|host| hosts.clone().map(move |other| (host, other)));
+        let apart: Vec<_> = pairs.filter(|(host, other)| host != other).filter(is_apart).collect();
+        self.apart_at.extend(apart.into_iter().map(|pair| (pair, self.now)));
+        // A node with a half-open connection refuses a new one, which looks established to its peer until the close arrives.
+        let is_torn_from = |other: usize, apart_at: u64| {
+            let is_elected = self.led_shards.get(other) != Some(&led_shards[other]);
+            !led_shards[other].is_empty() && self.now <= apart_at + if is_elected { MAX_TRANSIT_MS } else { 0 }
+        };
+        let disconnected = self.apart_at.iter().filter(|((_, other), at)| is_torn_from(*other, **at));
+        let paused = hosts.filter(|host| self.hosts[*host].paused_until >= self.now);
+        let torn: Vec<usize> = disconnected.map(|((host, _), _)| *host).chain(paused).collect();
         if led_shards != self.led_shards {
             (self.led_shards, self.leader_changed_at) = (led_shards, self.now);
         }
-        let is_blocked = |from: usize, to: usize| self.blocked_until[from][to] >= self.now;
-        let knows = |one: &Process, other: &Process| one.node.peers().connected().contains(&other.node.peers().me());
-        let is_torn_from = |host: usize, other: usize| {
-            let (Some(process), Some(leader)) = (self.process(host), self.process(other)) else { return false };
-            let is_apart = is_blocked(host, other)
-                || is_blocked(other, host)
-                || !knows(process, leader)
-                || !knows(leader, process);
-            is_apart && !self.led_shards[other].is_empty()
-        };
-        let is_torn = |host: &usize| {
-            self.hosts[*host].paused_until >= self.now
-                || (0..self.hosts.len()).any(|other| other != *host && is_torn_from(*host, other))
-        };
-        let torn: Vec<usize> = (0..self.hosts.len()).filter(is_torn).collect();
         torn.into_iter().for_each(|host| self.torn_at[host] = self.now);
     }
 
