@@ -7,8 +7,7 @@ use cluster::{ClusterError, EpochMembers, MemberId, epoch_of};
 use durable::shard_group;
 use replication::ClosedGroup;
 use runtime::abort_on_panic;
-use shards::Shards;
-use shards::discarded::save_replica;
+use shards::{Shards, save_replica};
 use topology::ShardId;
 
 /// The delay before a manager repeats a step that had to wait.

@@ -40,7 +40,7 @@ pub struct Shards {
     closing: Mutex<BTreeSet<ShardId>>,
     /// See [`Shards::keep_replicas`].
     keeps_replicas: AtomicBool,
-    /// Held during [`crate::discarded::save_replica`]. Concurrent saves would compete for memory and disk space.
+    /// Held during [`crate::save_replica`]. Concurrent saves would compete for memory and disk space.
     pub(crate) replica_save: tokio::sync::Mutex<()>,
 }
 

@@ -12,7 +12,7 @@ use super::DIRECTORY;
 const WRITE_BYTES: usize = 256 << 10;
 
 /// A file under a temporary name. Dropping it deletes the file.
-pub(super) struct PendingFile<'a> {
+pub(crate) struct PendingFile<'a> {
     fs: &'a dyn FileSystem,
     directory: PathBuf,
     path: PathBuf,
@@ -26,7 +26,7 @@ fn temporary(path: &Path) -> PathBuf {
 }
 
 impl<'a> PendingFile<'a> {
-    pub(super) fn create(fs: &'a dyn FileSystem, data_dir: &Path, name: &str) -> Result<Self, StorageError> {
+    pub(crate) fn create(fs: &'a dyn FileSystem, data_dir: &Path, name: &str) -> Result<Self, StorageError> {
         let directory = data_dir.join(DIRECTORY);
         let path = directory.join(name);
         let create = || {
@@ -40,7 +40,7 @@ impl<'a> PendingFile<'a> {
         Ok(Self { fs, directory, path, file, written_bytes: 0, buffer: Vec::new() })
     }
 
-    pub(super) fn append(&mut self, part: &[u8]) -> Result<(), StorageError> {
+    pub(crate) fn append(&mut self, part: &[u8]) -> Result<(), StorageError> {
         self.buffer.extend_from_slice(part);
         if self.buffer.len() >= WRITE_BYTES { self.flush() } else { Ok(()) }
     }
@@ -56,7 +56,7 @@ impl<'a> PendingFile<'a> {
     }
 
     /// Syncs the file, gives it its name, and returns its path.
-    pub(super) fn commit(mut self) -> Result<PathBuf, StorageError> {
+    pub(crate) fn commit(mut self) -> Result<PathBuf, StorageError> {
         self.flush()?;
         let commit = || {
             self.file.sync()?;

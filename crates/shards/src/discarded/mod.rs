@@ -1,10 +1,9 @@
 //! Saves the messages of log entries that a leader is about to replace, in files that `warrenmq restore` imports.
 //!
-//! Normally such messages were never confirmed. They may have been if another node was restored from an older copy. `replica.rs` saves
+//! Normally such messages were never confirmed. They may have been if another node was restored from an older copy. `saved_replica.rs` saves
 //! a whole replica in the same format.
 
-mod file;
-mod replica;
+pub(crate) mod file;
 
 use std::collections::BTreeMap;
 use std::io::{self, Read as _};
@@ -22,35 +21,34 @@ use stream::{Entry, Record};
 use tokio::runtime::Handle;
 
 use self::file::PendingFile;
-pub use self::replica::save_replica;
 use crate::context::ShardContext;
 use crate::streams::convert;
 
-const DIRECTORY: &str = "discarded";
+pub(crate) const DIRECTORY: &str = "discarded";
 /// Two names of 255 bytes fit into this, with every byte escaped.
 const MAX_NAME_FILE_BYTES: u64 = 4096;
 /// The pause after a failed attempt.
-const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A line of a file.
-enum Line {
+pub(crate) enum Line {
     Message(Message),
     /// A compressed batch of a stream, with the number of its compression method. `restore` cannot import it.
     Compressed(Message, u8),
 }
 
 impl Line {
-    fn is_compressed(&self) -> bool {
+    pub(crate) fn is_compressed(&self) -> bool {
         matches!(self, Self::Compressed(..))
     }
 
-    fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         format!("{}\n", Value::Object(to_json(self))).into_bytes()
     }
 }
 
 /// The lines of each file, by queue and by whether they are compressed.
-type Files = BTreeMap<(QueueId, bool), Vec<Line>>;
+pub(crate) type Files = BTreeMap<(QueueId, bool), Vec<Line>>;
 
 /// The saved files of a data directory, each with its queue. A file without a queue is a backup of metadata.
 #[must_use]
@@ -85,7 +83,7 @@ fn name_file(queue: QueueId) -> String {
     format!("queue-{}.name", queue.0)
 }
 
-fn message_file(stem: &str, is_compressed: bool) -> String {
+pub(crate) fn message_file(stem: &str, is_compressed: bool) -> String {
     format!("{stem}{}.json", if is_compressed { "-compressed" } else { "" })
 }
 
@@ -138,7 +136,13 @@ pub fn write_messages(
 }
 
 /// Adds the messages of the entries from `next` to `last`. After an error, `next` is the first entry that was not read.
-fn read(log: &Log, group: GroupId, next: &mut Index, last: Index, files: &mut Files) -> Result<(), StorageError> {
+pub(crate) fn read(
+    log: &Log,
+    group: GroupId,
+    next: &mut Index,
+    last: Index,
+    files: &mut Files,
+) -> Result<(), StorageError> {
     for_each_entry(log, group, Index(next.0 - 1), last, |stored| {
         *next = stored.index.next();
         let decoded = entry::decode(&stored.payload).filter(|_| stored.index <= last);
@@ -164,7 +168,7 @@ fn lines_of(message: &Message) -> Vec<Line> {
     append.entries().flat_map(lines_of_entry).collect()
 }
 
-fn lines_of_entry(entry: Entry<'_>) -> Vec<Line> {
+pub(crate) fn lines_of_entry(entry: Entry<'_>) -> Vec<Line> {
     let plain = |bytes| Line::Message(convert::take(bytes, "", 0));
     match entry {
         Entry::Message(bytes) => vec![plain(bytes)],

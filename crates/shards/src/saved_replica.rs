@@ -14,9 +14,9 @@ use storage::{GroupId, Index, StorageError};
 use stream::{Entries, HEADER_BYTES};
 use topology::ShardId;
 
-use super::file::PendingFile;
-use super::{DIRECTORY, Files, Line, RETRY_INTERVAL, lines_of_entry, message_file, read, write_name};
 use crate::context::{ShardContext, blocking};
+use crate::discarded::file::PendingFile;
+use crate::discarded::{DIRECTORY, Files, Line, RETRY_INTERVAL, lines_of_entry, message_file, read, write_name};
 use crate::shards::Shards;
 
 /// The write-ahead log needs room for this many further files, in addition to `disk_free_limit`.
