@@ -57,8 +57,8 @@ pub enum StartError {
     /// The recovery of this node would dismiss a working majority.
     #[error(
         "`warrenmq recover` was run on this node, but the other members have a majority again or have had one since, and may have confirmed \
-         newer messages. To keep their data, move this data directory away and start this node with an empty one; if they lack a \
-         majority for good, recover one of them. To keep only this node's data, stop them, and delete the file `dismissed` in this data directory"
+         newer messages. To keep their data, move this data directory away and start this node with an empty one. If they have lost \
+         their majority permanently, also recover one of them. To keep only this node's data, stop them, and delete the file `dismissed` in this data directory"
     )]
     MajorityReturned,
     /// This node cannot take part in its cluster.

@@ -125,10 +125,11 @@ impl Node {
     }
 
     /// Records that a read or a write is overdue by `delay`. This node then avoids leadership for `recovered_after`.
+    /// The log field is `write_delay` in both cases, because log queries depend on that name.
     pub fn note_stall(&mut self, delay: Duration, now: Duration) {
         if self.stalled_at.replace(now).is_none() {
             tracing::warn!(
-                ?delay,
+                write_delay = ?delay,
                 "disk is slow; transferring leadership to nodes with faster disks, if there are any"
             );
         }

@@ -4,7 +4,6 @@
 //! the catch-up ends, but only if it needs the space: an operator can still recover them if the other nodes are lost.
 //! `early_deletions.rs` detects a restore that undoes those removals.
 
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -67,7 +66,7 @@ impl DiskSpace {
     pub(crate) async fn make_room(&mut self, buffered_bytes: u64) -> Result<bool, StorageError> {
         let (context, shard_id, snapshot) = (Arc::clone(&self.context), self.shard_id, self.snapshot);
         let (integrity, free_bytes) = (self.context.integrity(), self.free_bytes());
-        let limit = integrity.disk_free_limit_bytes.load(Ordering::Relaxed);
+        let limit = integrity.disk_free_limit();
         let spare = free_bytes.saturating_sub(limit).saturating_sub(buffered_bytes + MARGIN_BYTES);
         let log_bytes = SPARE_LOG_FILES * u64::from(self.context.settings().log_file_bytes);
         let needed = integrity.catch_up_remaining_bytes().unwrap_or(0).saturating_add(log_bytes);
