@@ -1217,6 +1217,13 @@ fn a_shrunk_node_stays_shrunk_with_a_new_disk() {
     await_placement(cluster.node(0), "abcd", 3);
 }
 
+/// Waits until the third voter of a shard knows no leader. While it leads, it tells each node that connects who the voters are.
+#[track_caller]
+fn await_no_leader(cluster: &Cluster, number: usize, shard: &Value) {
+    let voter = cluster.node(number_of(names(&shard["voters"])[2]));
+    eventually("the shard has no leader", || leader_of(&shards(voter)[number]).is_none());
+}
+
 #[test]
 fn a_restarted_node_reports_a_lost_shard_whose_learner_runs() {
     let mut cluster = start(5, "cluster.replication_factor = 4\ncluster.shards = 12\ncluster.lost_after = 4000\n");
@@ -1227,6 +1234,7 @@ fn a_restarted_node_reports_a_lost_shard_whose_learner_runs() {
     let observer = (0..5).find(|node| !replicas.contains(node)).expect("one node has no replica");
     names(&shard["voters"])[..2].iter().for_each(|name| cluster.kill(number_of(name)));
     cluster.kill(observer);
+    await_no_leader(&cluster, 0, &shard);
     cluster.start_one(observer);
     let node = cluster.node(observer);
     eventually("the learner is assigned a vote", || shards(node)[0]["voters"] != shard["voters"]);
@@ -1251,6 +1259,7 @@ fn a_restarted_node_does_not_forget_a_voter_of_a_lost_shard_whose_learner_runs()
     let (number, lost, observer) = placed.iter().enumerate().find_map(choose).expect("such a node exists");
     lost.iter().for_each(|name| cluster.kill(number_of(name)));
     cluster.kill(observer);
+    await_no_leader(&cluster, number, &placed[number]);
     cluster.start_one(observer);
     let node = cluster.node(observer);
     eventually("the learner is assigned a vote", || shards(node)[number]["voters"] != placed[number]["voters"]);

@@ -450,6 +450,10 @@ mod tests {
         load().unwrap().begin_recovery([2; 16]).unwrap();
         assert_eq!(stored(), [&[4][..], &[2; 16], &[1; 16]].concat());
         assert!(load().unwrap().is_recovering());
+        load().unwrap().begin_recovery([9; 16]).unwrap();
+        assert_eq!(stored(), [&[4][..], &[9; 16], &[1; 16]].concat(), "no other node has the ID of a pending recovery");
+        load().unwrap().begin_recovery([2; 16]).unwrap();
+        load().unwrap().end_recovery().unwrap();
         load().unwrap().begin_recovery([3; 16]).unwrap();
         load().unwrap().end_recovery().unwrap();
         assert_eq!(stored(), [&[5][..], &[3; 16], &[2; 16], &[1; 16]].concat());
