@@ -11,7 +11,6 @@ use rustix::io::Errno;
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::disk_faults::DiskFaults;
 use warrenmq_tests::methods::{ack, consume, qos, table, text};
-use warrenmq_tests::power::skipped;
 use warrenmq_tests::{Node, Setup, Wire, With, eventually};
 
 use crate::catch_up_and_repair::{
@@ -96,21 +95,9 @@ fn a_repair_waits_for_disk_space_and_reports_the_amount() {
     (0..COUNT).for_each(|number| assert!(c.delivery().text() == body(number), "message {number}"));
 }
 
-/// A read that blocks the only active worker thread stops the whole node, and its peers then elect a leader. The test repeats such a run.
 #[test]
 fn a_leader_whose_read_hangs_transfers_its_leadership() {
-    const ATTEMPTS: usize = 6;
-    for _ in 0..ATTEMPTS {
-        let Some(faults) = DiskFaults::new() else { return };
-        if consume_while_a_read_hangs(faults) {
-            return;
-        }
-    }
-    skipped("the read stopped the whole node in every attempt");
-}
-
-/// Checks that a client of another node receives all messages. Returns whether the leader has noticed the read itself.
-fn consume_while_a_read_hangs(mut faults: DiskFaults) -> bool {
+    let Some(mut faults) = DiskFaults::new() else { return };
     let cluster = cluster(&faults);
     let leader = cluster.node(0);
     let (path, offset) = locate(&leader.data_dir().join("segments"), ".segment", 17);
@@ -119,8 +106,7 @@ fn consume_while_a_read_hangs(mut faults: DiskFaults) -> bool {
     let mut c = Wire::open(cluster.node(1));
     c.call(qos(COUNT as u16));
     c.send(consume("queue", "tag").with(|m| m.nowait = true));
-    let has_noticed = || leader.log().contains("disk is slow");
-    eventually("a node notices the read", || has_noticed() || cluster.node(1).log().contains("node down"));
+    eventually("the leader notices the read", || leader.log().contains("disk is slow"));
     let mut bodies = BTreeSet::new();
     while bodies.len() < COUNT {
         let delivery = c.delivery();
@@ -128,9 +114,7 @@ fn consume_while_a_read_hangs(mut faults: DiskFaults) -> bool {
         c.send(ack(delivery.method.delivery_tag));
     }
     assert!(bodies == (0..COUNT).map(body).collect());
-    let has_noticed = has_noticed();
     faults.hang_bad_reads(false);
-    has_noticed
 }
 
 #[test]

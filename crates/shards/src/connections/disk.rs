@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use durable::{Reader, Spill};
 use queue::{Chunk, LoadedMessage, Place, QueueId, SpilledMessage};
-use runtime::MessageMemory;
+use runtime::{MessageMemory, background};
 use storage::FileId;
 
 /// The storage of a shard. Each variant counts the buffers that it reads.
@@ -19,10 +19,11 @@ pub(crate) enum Disk {
 }
 
 impl Disk {
+    /// A read can hang, for example at a bad sector. The worker's other tasks, which include the node's heartbeats, continue meanwhile.
     pub(crate) fn read(&mut self, queue: QueueId, chunk: &Chunk) -> Option<Vec<Option<LoadedMessage>>> {
         match self {
-            Self::Log(reader, memory) => reader.read_chunk(queue, chunk, memory),
-            Self::Spill(spill, memory) => spill.read(chunk, memory),
+            Self::Log(reader, memory) => background::in_place(|| reader.read_chunk(queue, chunk, memory)),
+            Self::Spill(spill, memory) => background::in_place(|| spill.read(chunk, memory)),
             Self::Remote => None,
         }
     }
@@ -30,11 +31,8 @@ impl Disk {
     pub(crate) fn read_unchecked(&self, place: Place, length: u32) -> Option<Bytes> {
         let Self::Log(reader, memory) = self else { return None };
         let end = u64::from(place.offset) + u64::from(length);
-        reader
-            .log()
-            .read_unchecked(FileId::from_raw(place.file), place.offset, end)
-            .ok()
-            .map(|bytes| memory.hold(bytes))
+        let read = background::in_place(|| reader.log().read_unchecked(FileId::from_raw(place.file), place.offset, end));
+        read.ok().map(|bytes| memory.hold(bytes))
     }
 
     pub(crate) fn can_spill(&self) -> bool {
