@@ -1,6 +1,6 @@
 //! The life of a broker, from its start to its end.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -94,29 +94,31 @@ impl Broker {
     }
 
     /// Removes this node from its cluster, and returns when the others no longer need its vote. The caller then empties the data
-    /// directory; [`crate::is_leaving`] shows that this was interrupted. The result names the nodes with unrepaired corruption. If there
-    /// are any, the caller must keep the data.
+    /// directory; [`crate::is_leaving`] shows that this was interrupted. The caller must keep the data if there are
+    /// [`crate::unrepaired_peers`].
     ///
     /// # Errors
     /// The cluster has no majority, or still needs this node.
-    pub async fn leave_cluster(&self) -> Result<Vec<String>, AdminError> {
-        let mark = |is_leaving| {
-            let marked = durable::mark_leaving(&self.settings().data_dir, is_leaving);
-            marked.map_err(|error| AdminError::Unavailable(format!("{}: {error}", self.settings().data_dir.display())))
-        };
+    pub async fn leave_cluster(&self) -> Result<(), AdminError> {
+        let dir = &self.settings().data_dir;
+        let unwritable = |error| AdminError::Unavailable(format!("{}: {error}", dir.display()));
         self.check_leaving().await?;
         let unrepaired = self.await_repairs_of_others().await;
         // A node can have failed meanwhile.
         self.check_leaving().await?;
-        if !unrepaired.is_empty() {
-            self.node.shards().keep_replicas();
+        let is_repeated = durable::is_leaving(dir);
+        if let Err(error) = durable::begin_leaving(dir, &unrepaired) {
+            if !is_repeated {
+                // The file can exist without its contents, for example on a full disk.
+                let _ = durable::cancel_leaving(dir);
+            }
+            return Err(unwritable(error));
         }
-        mark(true)?;
         self.node.groups().avoid_leadership();
         if !self.is_last_member()
             && let Err(error) = self.admin().forget(self.node.peers().me()).await
         {
-            mark(false)?;
+            durable::cancel_leaving(dir).map_err(unwritable)?;
             return Err(error);
         }
         let deadline = tokio::time::Instant::now() + LEAVE_TIMEOUT;
@@ -128,7 +130,7 @@ impl Broker {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        Ok(unrepaired)
+        Ok(())
     }
 
     /// Checks that the removal can complete. A committed one cannot be undone, and would take effect whenever enough nodes return.
@@ -149,7 +151,7 @@ impl Broker {
     }
 
     /// Waits for the repairs of the other nodes, for which this node can have the only intact copy. Returns the nodes that still need one.
-    async fn await_repairs_of_others(&self) -> Vec<String> {
+    async fn await_repairs_of_others(&self) -> BTreeSet<String> {
         let started = tokio::time::Instant::now();
         let (mut reports, mut changed_at) = (BTreeMap::new(), started);
         loop {

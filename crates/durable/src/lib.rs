@@ -54,8 +54,8 @@ pub use stamps::{stamp_of, timestamp_of};
 pub use storage::pin_data_dir;
 pub use store::{
     HANDOVER, HANDOVER_INCOMPLETE, HISTORY, LAST_BACKUP, METADATA, Store, TRANSFER_DIRECTORY, TRUNCATED,
-    abandon_repair, complete_emptying, dismiss, dismissal, erase, for_each_entry, forget_dismissal,
-    give_up_wiped_identity, group_shard, has_grown, has_left_cluster, is_awaiting_nodes, is_founded_on_empty_disk,
-    is_leaving, is_repairing, is_unused, mark_awaiting_nodes, mark_founded_on_empty_disk, mark_grown, mark_leaving,
-    mark_left_cluster, open_snapshots, retire, retired_files, shard_group,
+    abandon_repair, begin_leaving, cancel_leaving, complete_emptying, dismiss, dismissal, erase, for_each_entry,
+    forget_dismissal, give_up_wiped_identity, group_shard, has_grown, has_left_cluster, is_awaiting_nodes,
+    is_founded_on_empty_disk, is_leaving, is_repairing, is_unused, mark_awaiting_nodes, mark_founded_on_empty_disk,
+    mark_grown, mark_left_cluster, open_snapshots, retire, retired_files, shard_group, unrepaired_peers,
 };

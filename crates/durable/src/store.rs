@@ -1,6 +1,7 @@
 //! The node's log as the broker uses it: one directory, one log, a group for the metadata and one for each durable shard.
 
-use std::io::{ErrorKind, Read as _};
+use std::collections::BTreeSet;
+use std::io::{ErrorKind, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -19,7 +20,7 @@ use crate::rejoin::{self, COMMITTED, PENDING_REPAIR, PendingRepair, QUARANTINE_P
 
 /// How much of the log is read at once. At startup, all shards read at the same time.
 const READ_BYTES: u64 = 1024 * 1024;
-/// The most text that is read from the record of a dismissal. A reason has a few hundred bytes.
+/// The most text that is read from the record of a dismissal or a reset. Either has a few hundred bytes.
 const MAX_REASON_BYTES: u64 = 4096;
 
 /// The group of the metadata.
@@ -437,9 +438,39 @@ pub fn is_repairing(dir: &Path) -> bool {
     has_marker(dir, PENDING_REPAIR).unwrap_or(true)
 }
 
-/// Notes in a data directory whether its node is leaving its cluster. Fails if the directory cannot be written.
-pub fn mark_leaving(dir: &Path, is_leaving: bool) -> std::io::Result<()> {
-    mark(dir, LEAVING, is_leaving)
+/// Deletes the record of [`begin_leaving`].
+///
+/// # Errors
+/// There is no record, or the directory cannot be written.
+pub fn cancel_leaving(dir: &Path) -> std::io::Result<()> {
+    mark(dir, LEAVING, false)
+}
+
+/// Records that the node is leaving its cluster, and adds nodes to its [unrepaired peers](unrepaired_peers).
+///
+/// # Errors
+/// The directory cannot be written.
+pub fn begin_leaving(dir: &Path, unrepaired: &BTreeSet<String>) -> std::io::Result<()> {
+    storage::check_data_dir(dir)?;
+    let mut file = std::fs::File::options().create(true).append(true).open(dir.join(LEAVING))?;
+    unrepaired.iter().try_for_each(|node| file.write_all(format!("{node}\n").as_bytes()))?;
+    file.sync_all()?;
+    std::fs::File::open(dir)?.sync_all()
+}
+
+/// The nodes that had corrupt data during any attempt of the current reset. The leaving node can have the only intact copy, so it keeps
+/// its data if there are any. After its removal, it can no longer ask them.
+///
+/// # Errors
+/// The record cannot be read.
+pub fn unrepaired_peers(dir: &Path) -> std::io::Result<BTreeSet<String>> {
+    let mut names = Vec::new();
+    match std::fs::File::open(dir.join(LEAVING)) {
+        Ok(file) => _ = file.take(MAX_REASON_BYTES).read_to_end(&mut names)?,
+        Err(error) if error.kind() == ErrorKind::NotFound => {}
+        Err(error) => return Err(error),
+    }
+    Ok(String::from_utf8_lossy(&names).lines().map(str::to_owned).collect())
 }
 
 /// Why the node of a data directory must not start, if its cluster has dismissed it or a read error may hide that.

@@ -211,7 +211,7 @@ pub fn begin(settings: &Settings) -> Result<(), StartError> {
     let (snapshots, _lock) = durable::open_snapshots(dir)?;
     if durable::is_leaving(dir) {
         // The next start would complete the interrupted reset and erase the data.
-        durable::mark_leaving(dir, false).map_err(StorageError::io("write to", dir))?;
+        durable::cancel_leaving(dir).map_err(StorageError::io("write to", dir))?;
     }
     durable::forget_dismissal(dir).map_err(StorageError::io("write to", dir))?;
     durable::abandon_repair(dir).map_err(StorageError::io("write to", dir))?;

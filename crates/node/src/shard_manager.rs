@@ -83,8 +83,14 @@ impl ShardManager {
         match epoch_of(view.term) < epoch {
             true if is_founder => Some(Step::FoundEpoch),
             true => founders.is_empty().then_some(if is_assigned { Step::JoinEpoch } else { Step::Discard }),
-            false => (!is_assigned && !is_founder && !self.shards.keeps_replicas()).then_some(Step::Close),
+            false => (!is_assigned && !is_founder && !self.keeps_replicas()).then_some(Step::Close),
         }
+    }
+
+    /// Whether this node is leaving its cluster, and can have the only intact copy of data that is corrupt elsewhere.
+    fn keeps_replicas(&self) -> bool {
+        let dir = self.shards.store().dir();
+        durable::is_leaving(dir) && !durable::unrepaired_peers(dir).is_ok_and(|nodes| nodes.is_empty())
     }
 
     /// Returns whether the step is done.

@@ -284,7 +284,7 @@ pub(crate) async fn leave_cluster(
         tokio::select! {
             ready = timeout(LEAVE_PATIENCE, broker.ready()) => ready.ok().with_context(no_majority)??,
             // Others have forgotten it already.
-            _ = broker.node().dismissed() => return Ok(Vec::new()),
+            _ = broker.node().dismissed() => return Ok(()),
         }
         tokio::select! {
             left = broker.leave_cluster() => anyhow::Ok(left?),
@@ -303,9 +303,10 @@ pub(crate) async fn leave_cluster(
         left = left => left,
     };
     broker.node().close().await;
-    let unrepaired = left?;
+    left?;
+    let unrepaired = broker::unrepaired_peers(&config.data_dir).context("cannot read the record of the reset")?;
     Ok(match broker.node().membership().dismissal() {
-        _ if !unrepaired.is_empty() => Removal::Unrepaired(unrepaired),
+        _ if !unrepaired.is_empty() => Removal::Unrepaired(unrepaired.into_iter().collect()),
         None | Some(Dismissal::Removed(_)) => Removal::Replicated,
         Some(_) => Removal::Unreplicated,
     })

@@ -208,7 +208,7 @@ impl Supervisor {
         // The marker exists only at the first start after a reset.
         let _ = broker::mark_left_cluster(dir, false);
         if broker::is_leaving(dir) {
-            match broker::mark_leaving(dir, false) {
+            match broker::cancel_leaving(dir) {
                 Ok(()) => tracing::warn!("cancelled an interrupted reset, because the node serves clients again"),
                 Err(error) => tracing::error!(%error, "cannot cancel an interrupted reset; the next start resumes it"),
             }

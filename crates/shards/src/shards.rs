@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Deref;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -38,8 +37,6 @@ pub struct Shards {
     durable_tasks: Vec<OnceLock<Weak<SharedTask>>>,
     /// The shards whose replicas wait for a backup or for background work before they are deleted.
     closing: Mutex<BTreeSet<ShardId>>,
-    /// See [`Shards::keep_replicas`].
-    keeps_replicas: AtomicBool,
     /// Held during [`crate::save_replica`]. Concurrent saves would compete for memory and disk space.
     pub(crate) replica_save: tokio::sync::Mutex<()>,
 }
@@ -76,7 +73,6 @@ impl Shards {
             memory_shards,
             durable_tasks,
             closing: Mutex::default(),
-            keeps_replicas: AtomicBool::new(false),
             replica_save: tokio::sync::Mutex::default(),
         }
     }
@@ -115,16 +111,6 @@ impl Shards {
     /// The highest ID of a queue in this node's replica of a shard. A deleted queue counts until the log has dropped it.
     pub fn highest_queue_id(&self, id: ShardId) -> Option<QueueId> {
         self.with_replica(id, |replica| replica.state().queues.logged_queues().map(|(queue, _)| queue).max())?
-    }
-
-    /// Makes a node that is leaving its cluster keep its replicas after their removal, until it stops.
-    pub fn keep_replicas(&self) {
-        self.keeps_replicas.store(true, Ordering::Relaxed);
-    }
-
-    /// Whether [`Shards::keep_replicas`] was called.
-    pub fn keeps_replicas(&self) -> bool {
-        self.keeps_replicas.load(Ordering::Relaxed)
     }
 
     /// Whether this node is to store a shard again whose previous replica it has not deleted yet. Backups must then release their files.

@@ -138,6 +138,20 @@ fn a_reset_keeps_the_data_while_another_node_waits_for_a_repair() {
     locate(&leaving.data_dir().join("before-reset-1/streams"), ".segment", 17);
 }
 
+/// The first attempt has recorded the incomplete repair, and has timed out after the removal.
+#[test]
+fn a_repeated_reset_keeps_the_data_for_a_repair_that_its_first_attempt_found() {
+    let Some(faults) = DiskFaults::new() else { return };
+    let cluster = cluster(&faults);
+    let [node, leaving, _] = cluster.nodes();
+    leaving.ctl_ok(&["stop_app"]);
+    std::fs::write(leaving.data_dir().join("leaving"), "a\n").expect("the directory is writable");
+    eventually("the node is removed", || node.ctl(&["forget_cluster_node", "b"]).status.success());
+    let output = leaving.ctl_ok(&["reset"]);
+    assert!(output.contains("before-reset-1") && output.contains("corrupt data on a"), "{output}");
+    locate(&leaving.data_dir().join("before-reset-1/streams"), ".segment", 17);
+}
+
 #[test]
 fn consumers_receive_everything_although_each_node_has_a_bad_block() {
     let Some(mut faults) = DiskFaults::new() else { return };

@@ -31,7 +31,8 @@ impl Disk {
     pub(crate) fn read_unchecked(&self, place: Place, length: u32) -> Option<Bytes> {
         let Self::Log(reader, memory) = self else { return None };
         let end = u64::from(place.offset) + u64::from(length);
-        let read = background::in_place(|| reader.log().read_unchecked(FileId::from_raw(place.file), place.offset, end));
+        let read =
+            background::in_place(|| reader.log().read_unchecked(FileId::from_raw(place.file), place.offset, end));
         read.ok().map(|bytes| memory.hold(bytes))
     }
 
