@@ -140,7 +140,16 @@ impl Admin {
     async fn read_barrier(&self) -> anyhow::Result<()> {
         let shards = self.node.shards();
         let is_needed = |shard: &ShardId| shards.reads_locally(*shard) && has_majority(&self.node, *shard);
-        read_barrier(&self.node, &Vec::from_iter(shards.table().shard_ids().filter(is_needed))).await
+        let mut needed: Vec<_> = shards.table().shard_ids().filter(is_needed).collect();
+        loop {
+            match read_barrier(&self.node, &needed).await {
+                // A barrier fails when its replica moves away.
+                Err(_) if needed.iter().any(|shard| !shards.reads_locally(*shard)) => {
+                    needed.retain(|shard| shards.reads_locally(*shard));
+                }
+                result => return result,
+            }
+        }
     }
 }
 
