@@ -16,7 +16,10 @@ use topology::ShardId;
 
 use crate::context::{ShardContext, blocking};
 use crate::discarded::file::PendingFile;
-use crate::discarded::{DIRECTORY, Files, Line, RETRY_INTERVAL, lines_of_entry, message_file, read, write_name};
+use crate::discarded::{
+    DIRECTORY, Files, Line, OMITTED_EXTENSION, RETRY_INTERVAL, lines_of_entry, message_file, read, write_file,
+    write_name,
+};
 use crate::shards::Shards;
 
 /// The write-ahead log needs room for this many further files, in addition to `disk_free_limit`.
@@ -71,6 +74,7 @@ fn write_queues(
         if store.fs().open(&store.dir().join(DIRECTORY).join(&names[0])).is_ok() {
             continue;
         }
+        let omission = format!("{stem}.{OMITTED_EXTENSION}");
         let mut output =
             Output { context, names, files: BTreeMap::new(), saved_bytes, unchecked_bytes: SPACE_CHECK_BYTES };
         let written = match captured.remove(&queue) {
@@ -82,10 +86,18 @@ fn write_queues(
         match written.and_then(|()| lines.try_for_each(|line| output.write(&line))).and_then(|()| output.commit(queue))
         {
             Err(error) if error.is_full() => {
-                let (vhost, name) = name_of(context, queue).unwrap_or_default();
+                let names = name_of(context, queue);
+                let (vhost, name) = names.clone().unwrap_or_default();
                 tracing::error!(%shard, vhost, name, "no disk space to save a queue of a discarded replica");
+                // The log remains as the only report if the disk has no room for these small files either.
+                let _ = write_file(store, &omission, []);
+                let _ = names.map(|(vhost, name)| write_name(store, queue, &vhost, &name));
             }
-            result => saved_bytes = result?,
+            result => {
+                saved_bytes = result?;
+                // It exists if an earlier attempt had less space.
+                let _ = store.fs().remove(&store.dir().join(DIRECTORY).join(omission));
+            }
         }
     }
     Ok(())

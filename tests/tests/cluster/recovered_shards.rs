@@ -156,6 +156,8 @@ fn a_standby_without_disk_space_for_the_files_still_copies_the_recovered_shard()
     await_discard(standby);
     assert!(standby.log().contains("no disk space to save a queue"));
     assert_eq!(saved_files(standby), Vec::<PathBuf>::new());
+    let problems = String::from_utf8_lossy(&standby.ctl(&["problems"]).stdout).into_owned();
+    assert!(problems.contains("deleted its copy of queue 'q"), "{problems}");
     standby.ctl_ok(&["set_disk_free_limit", "50MB"]);
     await_all_data(&cluster, observer, 6);
 }

@@ -92,6 +92,20 @@ impl Admin {
                 Some((vhost, name)) => format!("queue '{name}' in virtual host '{vhost}'"),
                 None => "a queue that the cluster does not have".to_owned(),
             };
+            if file.extension().is_some_and(|it| it == shards::discarded::OMITTED_EXTENSION) {
+                problems.push(problem(
+                    "discarded_messages",
+                    Severity::Warning,
+                    format!("Node {own} had no disk space to save discarded messages"),
+                    format!(
+                        "{} records that the node deleted its copy of {origin} after `recover_shard`. The copy can have had confirmed \
+                         messages that the cluster lacks",
+                        file.display()
+                    ),
+                    "Import the files of another former replica or a backup, if you have one. Then delete the record",
+                ));
+                continue;
+            }
             problems.push(problem(
                 "discarded_messages",
                 Severity::Warning,

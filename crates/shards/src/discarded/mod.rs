@@ -27,6 +27,8 @@ use crate::streams::convert;
 pub(crate) const DIRECTORY: &str = "discarded";
 /// Two names of 255 bytes fit into this, with every byte escaped.
 const MAX_NAME_FILE_BYTES: u64 = 4096;
+/// The extension of the empty file that stands for a queue whose messages did not fit on the disk.
+pub const OMITTED_EXTENSION: &str = "omitted";
 /// The pause after a failed attempt.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -55,7 +57,7 @@ pub(crate) type Files = BTreeMap<(QueueId, bool), Vec<Line>>;
 pub fn files(data_dir: &Path) -> Vec<(Option<QueueId>, PathBuf)> {
     let entries = std::fs::read_dir(data_dir.join(DIRECTORY)).into_iter().flatten().flatten();
     let queue_of = |name: &str| match name.rsplit_once('.')? {
-        (stem, "json") => Some(Some(QueueId(stem.split('-').nth(1)?.parse().ok()?))),
+        (stem, "json" | OMITTED_EXTENSION) => Some(Some(QueueId(stem.split('-').nth(1)?.parse().ok()?))),
         (_, "wmqbackup") => Some(None),
         _ => None,
     };
