@@ -78,6 +78,12 @@ pub(crate) fn run(args: &RecoverArgs) -> anyhow::Result<()> {
              use. Copy the data directory first, and read the copy with `warrenmq salvage`.\n"
         )?;
     }
+    if let Some(reason) = broker::dismissal(&settings.data_dir) {
+        writeln!(
+            out,
+            "Warning: this node refuses to start, and a recovery would override that. The reason is: {reason}\n"
+        )?;
+    }
     examine(args, &settings, addresses.clone(), &mut out)?;
     if let Some(lead) = recovery::clock_lead(&settings) {
         let finding = format!(
