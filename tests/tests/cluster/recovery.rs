@@ -299,8 +299,8 @@ fn a_refused_recovery_does_not_run_when_the_majority_is_down_later() {
     assert_recovery_does_not_start(cluster.setup(0).clone());
     (1..3).for_each(|number| cluster.kill(number));
     assert_recovery_does_not_start(cluster.setup(0).clone());
-    let report = recover(&cluster, data_dir(&cluster, 0), &["--dry-run"]);
-    assert!(String::from_utf8_lossy(&report.stdout).contains("this node refuses to start"), "{report:?}");
+    let (_, report) = recover(&cluster, data_dir(&cluster, 0), &["--dry-run"]);
+    assert!(report.contains("this node refuses to start"), "{report}");
     std::fs::remove_file(data_dir(&cluster, 0).join("dismissed")).expect("the refusal is stored");
     cluster.start_one(0);
 }
