@@ -30,7 +30,7 @@ pub(super) fn apply(member: &mut Member, node: usize, context: Context<'_>) {
     // The workload can let the new data grow beyond the old. The smallest copy on another node has the least garbage.
     let old_bytes = data_bytes(&member.endpoint);
     let resize = |member: &Member| {
-        let others = (0..members).filter(|&other| other != node).map(|other| data_bytes(&endpoints[other]));
+        let others = (0..endpoints.len()).filter(|&other| other != node).map(|other| data_bytes(&endpoints[other]));
         let disk_bytes = old_bytes.max(others.min().unwrap_or(0)) + SPARE_BYTES;
         member.shim.set(Knob::DiskBytes, disk_bytes.cast_signed());
     };
