@@ -118,7 +118,10 @@ impl Broker {
         if !self.is_last_member()
             && let Err(error) = self.admin().forget(self.node.peers().me()).await
         {
-            durable::cancel_leaving(dir).map_err(unwritable)?;
+            // An earlier attempt can have committed the removal.
+            if !is_repeated {
+                durable::cancel_leaving(dir).map_err(unwritable)?;
+            }
             return Err(error);
         }
         let deadline = tokio::time::Instant::now() + LEAVE_TIMEOUT;
