@@ -70,11 +70,13 @@ fn write_queues(
     for queue in queues {
         let stem = format!("queue-{}-{term}-{}-replica", queue.0, status.last.0);
         let names = [false, true].map(|is_compressed| message_file(&stem, is_compressed));
+        let omission = format!("{stem}.{OMITTED_EXTENSION}");
+        // It exists if an earlier attempt had no space.
+        let _ = store.fs().remove(&store.dir().join(DIRECTORY).join(&omission));
         // An earlier attempt has saved this queue.
         if store.fs().open(&store.dir().join(DIRECTORY).join(&names[0])).is_ok() {
             continue;
         }
-        let omission = format!("{stem}.{OMITTED_EXTENSION}");
         let mut output =
             Output { context, names, files: BTreeMap::new(), saved_bytes, unchecked_bytes: SPACE_CHECK_BYTES };
         let written = match captured.remove(&queue) {
@@ -86,18 +88,12 @@ fn write_queues(
         match written.and_then(|()| lines.try_for_each(|line| output.write(&line))).and_then(|()| output.commit(queue))
         {
             Err(error) if error.is_full() => {
-                let names = name_of(context, queue);
-                let (vhost, name) = names.clone().unwrap_or_default();
+                let (vhost, name) = name_of(context, queue).unwrap_or_default();
                 tracing::error!(%shard, vhost, name, "no disk space to save a queue of a discarded replica");
-                // The log remains as the only report if the disk has no room for these small files either.
+                // The file is empty, so that thousands of them cannot raise the disk alarm. If it fails, the log is the only report.
                 let _ = write_file(store, &omission, []);
-                let _ = names.map(|(vhost, name)| write_name(store, queue, &vhost, &name));
             }
-            result => {
-                saved_bytes = result?;
-                // It exists if an earlier attempt had less space.
-                let _ = store.fs().remove(&store.dir().join(DIRECTORY).join(omission));
-            }
+            result => saved_bytes = result?,
         }
     }
     Ok(())
@@ -146,7 +142,7 @@ impl<'a> Output<'a> {
         let spare =
             |free: u64| free.saturating_sub(self.context.integrity().disk_free_limit()).saturating_sub(log_bytes);
         match store.fs().free_bytes(store.dir()) {
-            Ok(free) if self.saved_bytes + bytes > spare(free).saturating_sub(bytes) => {
+            Ok(free) if bytes > 0 && self.saved_bytes + bytes > spare(free).saturating_sub(bytes) => {
                 Err(StorageError::Full { dir: store.dir().to_owned() })
             }
             _ => Ok(()),

@@ -88,7 +88,6 @@ fn former_replicas_and_a_standby_save_the_messages_that_a_recovery_has_given_up(
     let (mut cluster, voters) = start();
     let (observer, _) = recover_from_outdated_voter(&mut cluster, &voters);
     cluster.start_missing();
-    // A restore fails if a replica of its node moves away while it starts.
     await_placement(cluster.node(observer), "abcde", 3);
     await_all_data(&cluster, observer, 6);
     let mut client = Wire::open(cluster.node(observer));
