@@ -20,7 +20,7 @@ use crate::memory::MemoryShard;
 use crate::replica::Replica;
 use crate::replica_snapshot::{self, Restored};
 use crate::task::durable_shard::{self, SharedTask};
-use crate::task::remote_memory;
+use crate::task::{lock_shard, remote_memory};
 
 /// A connection applies a batch of at most this many ops to an idle in-memory shard itself, which costs less than a wake-up. Larger
 /// batches occur under load, where the shard's task works in parallel with the connection.
@@ -199,9 +199,9 @@ async fn run_memory_shard(shards: Arc<Shards>, slot: ShardSlot) {
     let (shard, mailbox) = (&shards.memory_shards[slot.index()], shards.mailbox(slot));
     let (mut timer, mut yield_policy) = (clock::Timer::default(), YieldPolicy::default());
     loop {
-        let deadline_ms = shard.lock().next_wake_up();
+        let deadline_ms = lock_shard(shard).next_wake_up();
         wait_for_input(mailbox, &mut timer, deadline_ms).await;
-        let load = shard.lock().take_turn(&shards, mailbox);
+        let load = lock_shard(shard).take_turn(&shards, mailbox);
         yield_policy.pause(mailbox, load).await;
     }
 }

@@ -105,8 +105,9 @@ fn a_leader_whose_read_hangs_transfers_its_leadership() {
     faults.add_bad_block(&path, offset);
     let mut c = Wire::open(cluster.node(1));
     c.call(qos(COUNT as u16));
+    let logged = leader.log().len();
     c.send(consume("queue", "tag").with(|m| m.nowait = true));
-    eventually("the leader notices the read", || leader.log().contains("disk is slow"));
+    eventually("the leader notices the read", || leader.log()[logged..].contains("disk is slow"));
     let mut bodies = BTreeSet::new();
     while bodies.len() < COUNT {
         let delivery = c.delivery();

@@ -336,7 +336,7 @@ impl Transfers {
         }
         let (group, snapshot) = (state.group.id(), outgoing.snapshot);
         for (to, offset, max_bytes) in std::mem::take(&mut outgoing.asked) {
-            match outgoing.piece(offset, max_bytes) {
+            match runtime::background::in_place(|| outgoing.piece(offset, max_bytes)) {
                 Some((piece, last)) => {
                     state.group.with_node(|node, _| node.snapshot_piece(group, to, snapshot, offset, piece, last));
                 }

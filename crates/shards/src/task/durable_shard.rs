@@ -10,12 +10,12 @@ use std::time::Duration;
 use inboxes::{ReplicaInput, ShardInput, wait_for_input};
 use parking_lot::{Mutex, MutexGuard};
 use replication::{InlineLimits, InlineTurn};
-use runtime::{AbortOnPanic, Mailbox, TurnLoad, YieldPolicy, abort_on_panic, background, clock};
+use runtime::{AbortOnPanic, Mailbox, TurnLoad, YieldPolicy, abort_on_panic, clock};
 use tokio::runtime::Handle;
 use topology::ShardId;
 
-use super::ShardTask;
 use super::turn_watch::TurnWatch;
+use super::{ShardTask, lock_shard};
 use crate::catch_up::{Follower, Transfers};
 use crate::connections::Disk;
 use crate::context::ShardContext;
@@ -25,8 +25,6 @@ use crate::replica_state::ReplicaState;
 
 /// How often a closing replica checks whether its background work and all backups have ended.
 const DETACH_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// A turn is shorter than this. After a longer wait for the lock, its holder may be waiting for the disk.
-const LONG_LOCK_WAIT: Duration = Duration::from_millis(10);
 
 pub(crate) struct SharedTask {
     /// The holder of the lock runs a turn.
@@ -93,7 +91,7 @@ impl SharedTask {
     }
 
     fn lock(&self) -> MutexGuard<'_, ShardTask> {
-        self.task.try_lock_for(LONG_LOCK_WAIT).unwrap_or_else(|| background::in_place(|| self.task.lock()))
+        lock_shard(&self.task)
     }
 
     /// Records and returns the deadline for which the task will sleep.

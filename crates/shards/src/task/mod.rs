@@ -5,10 +5,13 @@ pub(crate) mod remote_memory;
 mod turn_watch;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use cluster::MemberId;
 use inboxes::{ClientInput, Connections, Event, ReplicaInput, ShardInput, ShardSlot};
+use parking_lot::{Mutex, MutexGuard};
 use queue::{Batch, Delivery, GetReply, Reply};
+use runtime::background;
 use tokio::sync::oneshot;
 
 use crate::clients::Clients;
@@ -16,6 +19,14 @@ use crate::context::ShardContext;
 use crate::environment::NodeEnvironment;
 use crate::forwarder::node_stop;
 use crate::replica::Replica;
+
+/// A turn is shorter than this. After a longer wait for the lock, its holder may be waiting for the disk.
+const LONG_LOCK_WAIT: Duration = Duration::from_millis(10);
+
+/// Locks the state of a shard. During a long wait, the worker's other tasks continue on another thread.
+pub(crate) fn lock_shard<T>(shard: &Mutex<T>) -> MutexGuard<'_, T> {
+    shard.try_lock_for(LONG_LOCK_WAIT).unwrap_or_else(|| background::in_place(|| shard.lock()))
+}
 
 struct ShardTask {
     context: Arc<ShardContext>,
