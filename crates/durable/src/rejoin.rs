@@ -20,6 +20,8 @@ const STAGING: &str = "rejoin.new";
 pub(crate) const COMMITTED: &str = "rejoin";
 pub(crate) const QUARANTINE_PREFIX: &str = "quarantine-";
 pub(crate) const PENDING_REPAIR: &str = "repairing";
+/// The marker in a quarantine directory that has a replica from before `recover_shard`.
+const REPLACED_SHARD: &str = "replaced-shard";
 /// The directories that belong to the old node ID.
 const RAFT_DIRECTORIES: [&str; 2] = ["log", "snapshots"];
 /// The directories with messages. One moves to the quarantine if the staged files include a replacement.
@@ -82,6 +84,15 @@ impl Rejoin {
         let staging = self.staging_dir();
         let created = MESSAGE_DIRECTORIES.iter().try_for_each(|name| fs::create_dir(staging.join(name)));
         created.and_then(|()| DiskFs.sync_dir(&staging)).map_err(StorageError::io("create directories in", &staging))
+    }
+
+    /// Records that the quarantine can have messages that `recover_shard` has given up. The repair then keeps its whole log.
+    ///
+    /// # Errors
+    /// The staging directory cannot be written.
+    pub fn mark_replaced_shard(&self) -> Result<(), StorageError> {
+        let quarantine = quarantine_path(&self.staging_dir(), self.quarantine);
+        store_at(&DiskFs, &quarantine, &quarantine.join(REPLACED_SHARD), &[])
     }
 
     /// Switches to the new identity because of corruption in `file`. Returns the quarantine directory.
@@ -186,12 +197,14 @@ impl PendingRepair {
         Some(Identity::load(fs, &quarantine_path(dir, self.quarantine)).ok()??.node)
     }
 
-    /// Prunes the quarantined log, and deletes the record.
+    /// Prunes the quarantined log unless it [has a replaced shard](has_replaced_shard), and deletes the record.
     ///
     /// # Errors
     /// A file cannot be deleted.
     pub fn finish(&self, dir: &Path) -> io::Result<()> {
-        self.prune_log(dir)?;
+        if !has_replaced_shard(&quarantine_path(dir, self.quarantine)) {
+            self.prune_log(dir)?;
+        }
         ignore_missing(fs::remove_file(dir.join(PENDING_REPAIR)))
     }
 
@@ -213,6 +226,12 @@ impl PendingRepair {
     pub fn quarantined_bytes(&self, dir: &Path) -> u64 {
         directory_bytes(&quarantine_path(dir, self.quarantine))
     }
+}
+
+/// Whether a quarantine directory has the mark of [`Rejoin::mark_replaced_shard`], or a read error may hide it.
+#[must_use]
+pub fn has_replaced_shard(quarantine: &Path) -> bool {
+    quarantine.join(REPLACED_SHARD).try_exists().unwrap_or(true)
 }
 
 /// The size of the segments and streams of a data directory.

@@ -69,14 +69,18 @@ pub async fn repair(
     let mut ends = log.as_ref().map(log_ends).unwrap_or_default();
     let is_comparable = include_snapshots(dir, &mut ends, is_log_intact);
     let cluster = check.wait(settings.durable_shards, &ends, timeout).await?;
-    let has_common_history =
-        is_comparable && ends.keys().all(|group| *group == durable::METADATA || cluster.has_verified(*group));
+    let has_common_history = is_comparable
+        && !cluster.has_replaced_shard()
+        && ends.keys().all(|group| *group == durable::METADATA || cluster.has_verified(*group));
     let switch = || {
         let rejoin = Rejoin::begin(dir)?;
         if let Some(log) = log {
             save_superseded_messages(dir, &log, &ends, cluster.superseded_groups())?;
         }
         cluster.store_joined(&rejoin.snapshots()?)?;
+        if cluster.has_replaced_shard() {
+            rejoin.mark_replaced_shard()?;
+        }
         // The catch-up deletes the messages of another history, which can be their only copy.
         if !has_common_history && has_room_for_second_copy(settings) {
             rejoin.quarantine_messages()?;

@@ -1,6 +1,6 @@
 //! What a former replica or a standby keeps of a shard that `recover_shard` has replaced.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use amq_protocol::protocol::confirm;
@@ -10,6 +10,7 @@ use warrenmq_tests::methods::{queue_declare, table, text};
 use warrenmq_tests::node::binary;
 use warrenmq_tests::{Node, Wire, With, eventually};
 
+use crate::catch_up_and_repair as backlog;
 use crate::scaling::{await_placement, join, names, number_of, publish_to_all};
 
 const CONFIG: &str = "cluster.replication_factor = 3\ncluster.shards = 12\n";
@@ -143,6 +144,43 @@ fn a_former_replica_saves_nothing_if_the_recovered_shard_has_its_log() {
         [DISCARDED, "kept this node's replica"].iter().any(|text| node.log().contains(text))
     });
     assert!(!node.log().contains("saved the messages of a discarded replica"));
+}
+
+#[test]
+fn a_former_replica_that_repairs_itself_at_startup_keeps_the_messages_that_a_recovery_has_given_up() {
+    const BODY_BYTES: usize = 200_000;
+    let mut cluster = Cluster::start_many(&vec![format!("{CONFIG}message_log.file_size = 1MiB\n"); 5], |_| ());
+    let placed = await_placement(cluster.node(0), "abcde", 3);
+    let voters: Vec<usize> = names(&placed[0]["voters"]).into_iter().map(number_of).collect();
+    let observer = (0..5).find(|node| !voters.contains(node)).expect("two nodes have no replica");
+    publish_to_all(cluster.node(observer), SHARDS, "first");
+    await_all_data(&cluster, observer, 5);
+    cluster.stop(voters[2]);
+    publish_to_all(cluster.node(observer), SHARDS, "given up");
+    // These move the messages out of the newest log file, which every repair keeps.
+    publish_to_all(cluster.node(observer), SHARDS, &"x".repeat(BODY_BYTES));
+    cluster.stop(voters[0]);
+    cluster.kill(voters[1]);
+    cluster.start_one(voters[2]);
+    let succeeds = |command: &[&str]| cluster.node(observer).ctl(command).status.success();
+    eventually("the shard is recovered", || succeeds(&["recover_shard", "0", "--accept-loss"]));
+    cluster.start_one(voters[1]);
+    await_all_data(&cluster, observer, 4);
+
+    let dir = cluster.setup(voters[0]).data_dir.clone().expect("each node has its own");
+    let copies = |dir: &Path| {
+        let files = [backlog::files(&dir.join("log"), ".log"), backlog::files(&dir.join("segments"), ".segment")];
+        let salvage = Command::new(binary()).arg("salvage").args(files.concat()).arg("--json").output();
+        String::from_utf8_lossy(&salvage.expect("the command runs").stdout).matches("given up").count()
+    };
+    let stored = copies(&dir);
+    assert!(stored > 0);
+    backlog::flip(&backlog::newest_log_file(&dir), 20);
+    cluster.start_one(voters[0]);
+    eventually("the repair is complete", || dir.join("quarantine-1").exists() && !dir.join("repairing").exists());
+    assert_eq!(copies(&dir.join("quarantine-1")), stored);
+    let problems = String::from_utf8_lossy(&cluster.node(voters[0]).ctl(&["problems"]).stdout).into_owned();
+    assert!(problems.contains("a replica from before `recover_shard`"), "{problems}");
 }
 
 #[test]

@@ -69,6 +69,17 @@ impl Admin {
                 problems.push(problem("handover", severity, title, cause, next_step));
             }
         }
+        let dir = &self.node.settings().data_dir;
+        let quarantines = durable::rejoin::quarantines(dir).into_iter().map(|(name, _)| dir.join(name));
+        for quarantine in quarantines.filter(|it| durable::rejoin::has_replaced_shard(it)) {
+            problems.push(problem(
+                "discarded_messages",
+                Severity::Warning,
+                format!("Node {own} has quarantined a replica from before `recover_shard`"),
+                format!("{} can have confirmed messages that the cluster lacks", quarantine.display()),
+                "If you need them, read its log files and segments with `warrenmq salvage`. Then delete the directory",
+            ));
+        }
         for (queue, file) in shards::discarded::files(&self.node.settings().data_dir) {
             let Some(queue) = queue else {
                 problems.push(problem(

@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 
 use cluster::{MemberId, Position, StoredEnd};
-use storage::GroupId;
+use storage::{GroupId, Term};
 use topology::ShardId;
 
+use super::ShardMap;
 use crate::groups::Groups;
 
 /// Marks a group whose leader lacks an entry that the member knows to be committed.
@@ -17,6 +18,8 @@ pub(super) const DIVERGED_FLAG: u32 = 1 << 30;
 pub(super) const SUPERSEDED_FLAG: u32 = 1 << 29;
 /// Marks a group whose leader has committed the member's last entry. Earlier releases ignore the mark, and never send it.
 pub(super) const VERIFIED_FLAG: u32 = 1 << 27;
+/// Marks a shard that `recover_shard` has replaced since the member's last entry. Earlier releases ignore the mark, and never send it.
+pub(super) const REPLACED_FLAG: u32 = 1 << 26;
 /// The numbers in the record of one group: the group, and the three fields of two positions.
 const RECORD_NUMBERS: usize = 7;
 
@@ -63,4 +66,13 @@ pub(super) fn compare(groups: &Groups, member: MemberId, group: GroupId, end: St
         return Some(SUPERSEDED_FLAG | group.0);
     }
     groups.inspect(|node| node.has_committed_entry(group, end.last))?.then_some(VERIFIED_FLAG | group.0)
+}
+
+/// The marked numbers of the shards that `recover_shard` has replaced. A comparison could miss that, because the entries that the recovery
+/// gave up can follow the corruption.
+pub(super) fn replaced(map: &ShardMap, ends: &LogEnds) -> Vec<u32> {
+    let is_replaced = |(group, end): &(&GroupId, &StoredEnd)| {
+        map.rules().shards.get(group).is_some_and(|record| record.epoch > cluster::epoch_of(Term(end.last.min_term)))
+    };
+    ends.iter().filter(is_replaced).map(|(group, _)| REPLACED_FLAG | group.0).collect()
 }

@@ -31,7 +31,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::ShardMap;
 use super::invitation::{Caller, asked_to_join};
-use super::log_comparison::{self, DIVERGED_FLAG, LogEnds, SUPERSEDED_FLAG, VERIFIED_FLAG};
+use super::log_comparison::{self, DIVERGED_FLAG, LogEnds, REPLACED_FLAG, SUPERSEDED_FLAG, VERIFIED_FLAG};
 use super::run_histories::RunHistories;
 use super::stored_formation::{Contacts, StoredFormation, store_joined};
 use crate::groups::Groups;
@@ -98,6 +98,7 @@ pub struct HealthyCluster {
     contacts: Contacts,
     superseded: Vec<GroupId>,
     verified: Vec<GroupId>,
+    has_replaced_shard: bool,
 }
 
 impl HealthyCluster {
@@ -111,6 +112,12 @@ impl HealthyCluster {
     #[must_use]
     pub fn has_verified(&self, group: GroupId) -> bool {
         self.verified.contains(&group)
+    }
+
+    /// Whether `recover_shard` has replaced a shard of the member, which can therefore have messages that the cluster lacks.
+    #[must_use]
+    pub fn has_replaced_shard(&self) -> bool {
+        self.has_replaced_shard
     }
 
     /// Makes the node that owns `snapshots` join this cluster when it starts.
@@ -266,7 +273,9 @@ impl QuorumCheck {
         let superseded = superseded.map(|group| GroupId(group - SUPERSEDED_FLAG)).collect();
         let verified =
             groups.range(VERIFIED_FLAG..CONNECTED_MARK).map(|group| GroupId(group - VERIFIED_FLAG)).collect();
-        Ok(HealthyCluster { id, contacts: self.addresses.clone().into_iter().collect(), superseded, verified })
+        let has_replaced_shard = groups.range(REPLACED_FLAG..VERIFIED_FLAG).next().is_some();
+        let contacts = self.addresses.clone().into_iter().collect();
+        Ok(HealthyCluster { id, contacts, superseded, verified, has_replaced_shard })
     }
 }
 
@@ -400,6 +409,7 @@ pub(crate) fn quorum_response(groups: &Groups, map: &ShardMap, request: &[u8]) -
     let healthy = groups.ids().filter(|group| led.contains(group) || is_elsewhere(*group)).map(|group| group.0);
     let ends = log_comparison::decode(request.get(size_of::<u64>() + size_of::<Id>()..).unwrap_or_default());
     let marked = led.iter().filter_map(|group| log_comparison::compare(groups, member, *group, *ends.get(group)?));
+    let marked = marked.chain(log_comparison::replaced(&map, &ends));
     let count = SHARD_COUNT_FLAG + groups.table().shard_count();
     [QUORUM_TAG, 1].into_iter().chain(healthy.chain(marked).chain([count]).flat_map(u32::to_le_bytes)).collect()
 }
