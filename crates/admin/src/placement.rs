@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cluster::Configuration;
-use node::placement::PublishedSettings;
+use node::placement::{PublishedSettings, StoredPlacement};
 use serde_json::{Value, json};
 
 use crate::Admin;
@@ -11,7 +11,7 @@ use crate::Admin;
 impl Admin {
     /// The placement for `cluster_status`: `voters` of the smallest Raft group, `tolerated_node_failures`, `zone_tag`, the `zones` and
     /// `node_tags` by node name, and `warnings`. Also the `replication_factor` (null with full replication), the numbers of `shards` and
-    /// `pending_moves`, and the `standbys`.
+    /// `pending_moves`, the `standbys` and the `shrunk` nodes.
     #[must_use]
     pub fn placement(&self) -> Value {
         let membership = self.node.membership();
@@ -39,6 +39,7 @@ impl Admin {
             let own = (node.member == self.node.peers().me()).then_some(&self.node.settings().placement);
             Some((node.name.as_str(), &own.or(published.0.get(&node.member))?.tags))
         });
+        let shrunk = StoredPlacement::read(directory).shrunk;
         json!({
             "voters": voters,
             "tolerated_node_failures": voters.saturating_sub(1) / 2,
@@ -46,6 +47,7 @@ impl Admin {
             "shards": self.node.shards().table().shard_count(),
             "pending_moves": self.shard_replica_counts().iter().filter(|(_, is_moving)| *is_moving).count(),
             "standbys": nodes.iter().filter(|node| node.is_standby).map(|node| &node.name).collect::<Vec<_>>(),
+            "shrunk": nodes.iter().filter(|node| shrunk.contains(&node.member)).map(|node| &node.name).collect::<Vec<_>>(),
             "zone_tag": zone_tag,
             "zones": zones,
             "node_tags": tags.collect::<BTreeMap<_, _>>(),

@@ -309,7 +309,8 @@ fn placement_text(status: &Value) -> String {
         format!("Replicas per shard: {factor}\nShards: {shards}, of which {moves} are moving\n")
     });
     let standbys = items(&placement["standbys"]).iter().map(|node| format!("Standby: {}\n", cell(node)));
-    let lines: String = factor.into_iter().chain(standbys).chain(zones).chain(warnings).collect();
+    let shrunk = items(&placement["shrunk"]).iter().map(|node| format!("Shrunk: {}\n", cell(node)));
+    let lines: String = factor.into_iter().chain(standbys).chain(shrunk).chain(zones).chain(warnings).collect();
     format!("Placement\n\nVoters per Raft group: {voters}\nSimultaneous node failures tolerated: {failures}\n{lines}\n")
 }
 
