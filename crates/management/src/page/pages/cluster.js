@@ -45,17 +45,28 @@ function shardState({ leader, replicas, target }) {
   return replicas.join() === target.join() ? state('in place', 'good') : state('moving', 'quiet');
 }
 
+/** A text with node names in its tooltip. @param {string[]} names @param {string} text */
+const summary = (names, text) => h('span', { title: names.join(', ') }, text);
+
 /** @param {string[]} names */
-const nodeList = (names) => h('span', { title: names.join(', ') }, names.join(', '));
+const nodeList = (names) => summary(names, names.join(', '));
+
+/** The nodes that a shard moves to and from. @param {string[]} replicas @param {string[]} target */
+function changes(replicas, target) {
+  if (!target.length) return 'unknown';
+  const added = target.filter((name) => !replicas.includes(name)).map((name) => `+${name}`);
+  const removed = replicas.filter((name) => !target.includes(name)).map((name) => `−${name}`);
+  return [...added, ...removed].join(' ') || 'no change';
+}
 
 /** @type {import('../table.js').Column[]} */
 const SHARDS = [
   { label: 'Shard', sort: 'shard', width: 5, isNumber: true, cell: ({ shard }) => String(shard) },
-  { label: 'State', width: 7, cell: shardState },
+  { label: 'State', width: 8, cell: shardState },
   { label: 'Leader', width: 10, from: 52, cell: ({ leader }) => nodeList(leader ? [leader] : []) },
   { label: 'Replicas', cell: ({ replicas }) => nodeList(replicas) },
-  { label: 'Voters', from: 72, cell: ({ voters }) => nodeList(voters) },
-  { label: 'Target', from: 58, cell: ({ target }) => nodeList(target) },
+  { label: 'Voters', width: 7, from: 72, cell: ({ replicas, voters }) => summary(voters, `${voters.length} of ${replicas.length}`) },
+  { label: 'Target', width: 14, from: 58, cell: ({ replicas, target }) => summary(target, changes(replicas, target)) },
   { label: 'Queues', sort: 'queues', width: 6, isNumber: true, cell: ({ queues }) => count(queues) },
   { label: 'Size', sort: 'bytes', width: 6, from: 52, isNumber: true, cell: (shard) => bytes(shard.bytes) },
 ];
