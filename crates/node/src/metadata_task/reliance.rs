@@ -12,6 +12,9 @@ use tokio::time::Instant;
 use super::ReplicatedMetadata;
 use super::leases::Durations;
 
+/// It has expired on arrival, but includes the operations of the microsecond in which it was requested.
+const STANDBY_LEASE: Duration = Duration::from_micros(2);
+
 impl ReplicatedMetadata {
     /// The election timeouts that the members have published, as of the applied metadata.
     pub(super) fn election_timeouts(&self) -> impl Iterator<Item = Duration> {
@@ -106,7 +109,10 @@ impl ReplicatedMetadata {
             self.answers.give(known);
             return;
         }
-        if let Some(until) = self.lease.activate(applied, held, || self.group.matches_leader()) {
+        // No change waits for a standby, so its lease covers only what preceded the request.
+        let is_standby = self.shards.membership().wants_standby() || self.peers.is_standby(self.peers.me());
+        let valid_for = if is_standby { STANDBY_LEASE } else { held };
+        if let Some(until) = self.lease.activate(applied, valid_for, || self.group.matches_leader()) {
             self.shards.metadata().set_up_to_date_until(until);
             self.serve(until);
         }
