@@ -132,11 +132,11 @@ impl Stream {
     }
 
     /// Deletes the segments, staged or not, that end at or before `offset`, because retention on the leader has deleted them.
-    /// It has no effect during a backup or a transfer to another node.
+    /// It has no effect during a backup or a transfer to another node. Unwritten chunks stay, and can use the space.
     pub fn expire_before(&self, offset: u64) {
         let (mut staged, mut writer) = (self.staged.lock(), self.writer.lock());
         let mut view = self.view.lock();
-        if view.copies > 0 || !writer.unwritten.is_empty() {
+        if view.copies > 0 {
             return;
         }
         let all = view.segments.iter().chain(staged.iter().flat_map(|staged| &staged.segments));

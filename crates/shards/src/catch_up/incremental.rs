@@ -146,6 +146,7 @@ impl CatchUp {
     /// Discards the data that was not stored, and waits for the next attempt. New disk space ends the wait.
     async fn back_off(&mut self) {
         (self.buffer, self.buffered_bytes) = (Vec::new(), 0);
+        self.space.allow_deletion();
         let (retry_at, free_bytes) = (Instant::now() + self.error_delay, self.space.free_bytes());
         self.error_delay = MAX_ERROR_DELAY.min(2 * self.error_delay);
         loop {

@@ -33,8 +33,8 @@ pub(crate) struct DiskSpace {
     context: Arc<ShardContext>,
     shard_id: ShardId,
     snapshot: SnapshotId,
-    /// `None` after the obsolete data was deleted.
-    manifest: Option<Arc<Manifest>>,
+    manifest: Arc<Manifest>,
+    has_deleted_obsolete: bool,
     follower: Weak<dyn Follower>,
     waiting_since: Option<Instant>,
 }
@@ -47,7 +47,7 @@ impl DiskSpace {
         manifest: Arc<Manifest>,
         follower: Weak<dyn Follower>,
     ) -> Self {
-        Self { context, shard_id, snapshot, manifest: Some(manifest), follower, waiting_since: None }
+        Self { context, shard_id, snapshot, manifest, has_deleted_obsolete: false, follower, waiting_since: None }
     }
 
     /// The free disk space; `u64::MAX` if it is unknown.
@@ -61,6 +61,11 @@ impl DiskSpace {
         self.free_bytes() > free_bytes.saturating_add(MARGIN_BYTES)
     }
 
+    /// Permits another deletion after a failed attempt. Unwritten stream chunks can have taken the space, and can be obsolete too.
+    pub(crate) fn allow_deletion(&mut self) {
+        self.has_deleted_obsolete = false;
+    }
+
     /// Returns whether the next request may be sent. Otherwise it has waited briefly, because the response would set the disk alarm.
     /// `buffered_bytes` are fetched, but not written yet.
     pub(crate) async fn make_room(&mut self, buffered_bytes: u64) -> Result<bool, StorageError> {
@@ -70,7 +75,8 @@ impl DiskSpace {
         let spare = free_bytes.saturating_sub(limit).saturating_sub(buffered_bytes + MARGIN_BYTES);
         let log_bytes = SPARE_LOG_FILES * u64::from(self.context.settings().log_file_bytes);
         let needed = integrity.catch_up_remaining_bytes().unwrap_or(0).saturating_add(log_bytes);
-        if let Some(manifest) = self.manifest.as_ref().filter(|_| spare < needed).map(Arc::clone) {
+        if spare < needed && !self.has_deleted_obsolete {
+            let manifest = Arc::clone(&self.manifest);
             tracing::info!(
                 shard = shard_id.0,
                 free_bytes,
@@ -84,7 +90,7 @@ impl DiskSpace {
                 })
                 .await?;
             }
-            self.manifest = None;
+            self.has_deleted_obsolete = true;
             return Ok(false);
         }
         if spare > 0 || self.waiting_since.get_or_insert_with(Instant::now).elapsed() > COMPACTION_TIMEOUT {
