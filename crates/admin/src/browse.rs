@@ -42,6 +42,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// While nobody leads the queue it is asked again, so often and with such a pause.
 const TRIES: u32 = 15;
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// A page waits for this many pauses for the repair of corrupt messages. It must end within [`RESPONSE_TIMEOUT`].
+const REPAIR_PAUSES: u32 = 25;
 
 /// What somebody wants to see of a queue.
 #[derive(Clone, Debug, Default)]
@@ -142,6 +144,8 @@ pub struct Page {
     pub end: u64,
     /// Messages of a stream that were passed over: they are compressed in batches, which only clients of the stream protocol read.
     pub compressed: u64,
+    /// The sequence numbers of the messages of a queue that were skipped because they are corrupt.
+    pub unreadable: Vec<u64>,
 }
 
 const STATES: [&str; 4] = ["ready", "unacked", "delayed", "dead_lettering"];
@@ -274,24 +278,29 @@ impl Admin {
         let deadline = Instant::now() + PAGE_PATIENCE;
         let count = browse.count.min(MAX_PAGE_MESSAGES);
         let (mut page, mut bytes) = (Page { next: Some(browse.from), ..Page::default() }, 0);
-        let mut is_first = true;
-        while let Some(from) = page.next.filter(|_| is_first || Instant::now() < deadline) {
-            is_first = false;
+        let (mut must_look, mut repair) = (true, RepairWait::default());
+        while let Some(from) = page.next.filter(|_| must_look || Instant::now() < deadline) {
+            must_look = false;
             let Some(look) = look_at(self.node.shards(), record.location, record.id, Sequence(from)).await? else {
                 return Ok(Page::default());
             };
             page.next = look.next.map(|next| next.0);
             page.end = look.end.0;
             for seen in &look.seen {
-                let Some(found) = self.read(record, &look, seen).await else {
-                    // It has just been moved, and the queue knows where to.
+                let read = self.read(record, &look, seen).await;
+                let missing = read.as_ref().map(|found| missing_sequences(seen, found)).unwrap_or_default();
+                must_look = self.awaits_repair(record, seen, &missing, &mut repair).await;
+                let Some(found) = read.filter(|_| !must_look) else {
+                    // The next look has the new location of moved or repaired messages.
                     page.next = Some(first_of(seen));
                     tokio::time::sleep(RETRY_PAUSE).await;
                     break;
                 };
+                page.unreadable.extend(missing);
                 for found in found {
                     if page.messages.len() >= count || bytes >= MAX_PAGE_BYTES || page.examined >= MAX_EXAMINED {
                         page.next = Some(found.sequence.0);
+                        page.unreadable.retain(|sequence| *sequence < found.sequence.0);
                         return Ok(page);
                     }
                     page.examined += 1;
@@ -306,8 +315,22 @@ impl Admin {
         Ok(page)
     }
 
-    /// The messages behind what a step has seen, read from the disk if they are there only. `None`: they lie elsewhere by now, or cannot be read at
-    /// present.
+    /// Whether a page should read a chunk again, because the `missing` messages may have been consumed meanwhile, or are being repaired.
+    async fn awaits_repair(&self, record: &QueueRecord, seen: &Seen, missing: &[u64], wait: &mut RepairWait) -> bool {
+        let (Some(&first), Seen::OnDisk { chunk, .. }, Some(shard)) = (missing.first(), seen, record.location.shard())
+        else {
+            return false;
+        };
+        wait.pauses += 1;
+        if wait.first_missing.replace(first) != Some(first) {
+            return wait.pauses <= REPAIR_PAUSES;
+        }
+        let (node, queue, chunk) = (std::sync::Arc::clone(&self.node), record.id, *chunk);
+        let is_repairable = tokio::task::spawn_blocking(move || node.shards().check_chunk(shard, queue, &chunk)).await;
+        is_repairable.unwrap_or(false) && wait.pauses <= REPAIR_PAUSES
+    }
+
+    /// The messages of a step, without the corrupt ones. `None` if they have moved, or cannot be read at present.
     pub(crate) async fn read(&self, record: &QueueRecord, look: &Look, seen: &Seen) -> Option<Vec<Found>> {
         let found = |Sight { sequence, standing, redelivered, stamp, message }| {
             let expires_at_ms = look.lifetimes.deadline(sequence, stamp);
@@ -320,13 +343,31 @@ impl Admin {
         let (node, queue) = (std::sync::Arc::clone(&self.node), record.id);
         let group = shard_group(record.location.shard()?);
         let reading = tokio::task::spawn_blocking(move || read_to_look(node.store(), group, queue, &chunk));
-        let messages = reading.await.ok()?.ok()?;
+        let messages = match reading.await.ok()? {
+            Err(error) if error.damage().is_some() => Vec::new(),
+            read => read.ok()?,
+        };
         let sights = messages.into_iter().filter_map(|(number, message, stamp)| {
             let index = outlines.binary_search_by_key(&number, |outline| outline.sequence.0).ok()?;
             Some(outlines[index].complete(message, stamp))
         });
         Some(sights.map(found).collect())
     }
+}
+
+/// The progress of a page's wait for corrupt messages.
+#[derive(Default)]
+struct RepairWait {
+    /// The first message that the previous read has lacked.
+    first_missing: Option<u64>,
+    pauses: u32,
+}
+
+/// The messages that the queue has, but that the read of their chunk has not `found`. Both lists are sorted.
+fn missing_sequences(seen: &Seen, found: &[Found]) -> Vec<u64> {
+    let Seen::OnDisk { messages, .. } = seen else { return Vec::new() };
+    let is_missing = |sequence: &Sequence| found.binary_search_by_key(sequence, |it| it.sequence).is_err();
+    messages.iter().map(|outline| outline.sequence).filter(is_missing).map(|sequence| sequence.0).collect()
 }
 
 /// Where a look goes on that begins with this again.
@@ -355,7 +396,8 @@ pub(crate) fn page_to_json(page: &Page) -> Value {
         ])
     };
     let messages: Vec<Value> = page.messages.iter().map(message).collect();
-    json!({"messages": messages, "next": page.next, "examined": page.examined, "end": page.end, "compressed": page.compressed})
+    json!({"messages": messages, "next": page.next, "examined": page.examined, "end": page.end, "compressed": page.compressed,
+        "unreadable": page.unreadable})
 }
 
 pub(crate) fn page_from_json(page: &Value) -> Option<Page> {
@@ -382,6 +424,7 @@ pub(crate) fn page_from_json(page: &Value) -> Option<Page> {
         examined: number("examined")?,
         end: number("end")?,
         compressed: number("compressed").unwrap_or(0),
+        unreadable: page["unreadable"].as_array().into_iter().flatten().filter_map(Value::as_u64).collect(),
     })
 }
 
@@ -407,8 +450,10 @@ mod tests {
         assert_eq!((&shown["payload"], &shown["payload_encoding"]), (&json!("/wA="), &json!("base64")));
         let cut = Browsed { payload: Bytes::from_static("aü".as_bytes()).slice(..2), ..message.clone() }.to_row();
         assert_eq!((&cut["payload"], &cut["truncated"]), (&json!("a"), &json!(true)), "a letter is whole or left out");
-        let page = Page { messages: vec![message], next: Some(8), examined: 3, end: 20, compressed: 0 };
+        let page =
+            Page { messages: vec![message], next: Some(8), examined: 3, end: 20, compressed: 0, unreadable: vec![6] };
         let read = page_from_json(&page_to_json(&page)).expect("it is a page");
+        assert_eq!(read.unreadable, [6]);
         assert_eq!((read.messages, read.next, read.examined, read.end), (page.messages, Some(8), 3, 20));
         assert!(page_from_json(&Value::Null).is_none());
     }

@@ -10,7 +10,7 @@ use durable::Store;
 use inboxes::{ClientInput, ShardInput, ShardSlot, wait_for_input};
 use metadata::Directory;
 use parking_lot::Mutex;
-use queue::{Batch, Op, QueueId};
+use queue::{Batch, Chunk, Op, QueueId};
 use replication::Membership;
 use runtime::{YieldPolicy, abort_on_panic, clock};
 use topology::{ConnectionId, ShardId};
@@ -101,6 +101,13 @@ impl Shards {
             self.mailbox(shard).send(ShardInput::Client(ClientInput::Batch(batch)));
             self.mailbox(shard).send(ShardInput::Client(ClientInput::Unregister(connection)));
         }
+    }
+
+    /// Reads a chunk as for a consumer, which reports its corruption. Returns whether other replicas can repair it. Blocks.
+    pub fn check_chunk(&self, id: ShardId, queue: QueueId, chunk: &Chunk) -> bool {
+        let Some(reader) = self.with_replica(id, |replica| replica.state().reader.clone()) else { return false };
+        reader.read_chunk(queue, chunk, self.memory());
+        reader.is_replicated()
     }
 
     /// The size of the messages in this node's replica of a shard. It visits every queue of the shard.

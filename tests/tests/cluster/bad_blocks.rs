@@ -10,7 +10,7 @@ use amq_protocol::protocol::basic;
 use rustix::io::Errno;
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::disk_faults::DiskFaults;
-use warrenmq_tests::methods::{ack, consume, qos, table, text};
+use warrenmq_tests::methods::{ack, consume, qos, queue_declare, table, text};
 use warrenmq_tests::{Node, Setup, Wire, With, eventually};
 
 use crate::catch_up_and_repair::{
@@ -151,6 +151,31 @@ fn a_repeated_reset_keeps_the_data_for_a_repair_that_its_first_attempt_found() {
     let output = leaving.ctl_ok(&["reset"]);
     assert!(output.contains("before-reset-1") && output.contains("corrupt data on a"), "{output}");
     locate(&leaving.data_dir().join("before-reset-1/streams"), ".segment", 17);
+}
+
+#[test]
+fn a_move_waits_for_the_repair_of_a_corrupt_message() {
+    let Some(faults) = DiskFaults::new() else { return };
+    let cluster = cluster(&faults);
+    let (path, offset) = locate(&cluster.node(0).data_dir().join("segments"), ".segment", 17);
+    flip(&path, offset);
+    Wire::open(cluster.node(0)).call(queue_declare("new").with(|m| m.durable = true));
+    cluster.node(1).ctl_ok(&["move_messages", "queue", "new"]);
+    assert_has_all(cluster.node(0), "new", COUNT);
+}
+
+#[test]
+fn a_move_reports_a_message_that_is_corrupt_on_all_nodes() {
+    let Some(faults) = DiskFaults::new() else { return };
+    let cluster = cluster(&faults);
+    for (path, offset) in cluster.nodes().map(|node| locate(&node.data_dir().join("segments"), ".segment", 17)) {
+        flip(&path, offset);
+    }
+    Wire::open(cluster.node(0)).call(queue_declare("new").with(|m| m.durable = true));
+    let output = cluster.node(1).ctl(&["move_messages", "queue", "new"]);
+    let report = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    // The repair can give the message up first.
+    assert!(report.contains("is corrupt") || cluster.node(0).log().contains("are lost"), "{report}");
 }
 
 #[test]

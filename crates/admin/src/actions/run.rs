@@ -113,8 +113,17 @@ pub(super) async fn run(shared: Arc<Administration>, action: Arc<Action>) -> Res
         if let Some(next) = page.next.filter(|&next| next <= last && next < end) {
             walk.ranges.push((next, last));
         }
+        for &sequence in page.unreadable.iter().filter(|&&it| it <= last && it < end) {
+            action.fail(
+                sequence,
+                "the message is corrupt on the queue's leader; run 'rabbitmqctl scrub' there, and repeat the action",
+            );
+        }
         if walk.is_named {
-            let found = |sequence| page.messages.binary_search_by_key(&sequence, |message| message.sequence).is_ok();
+            let found = |sequence| {
+                page.messages.binary_search_by_key(&sequence, |message| message.sequence).is_ok()
+                    || page.unreadable.binary_search(&sequence).is_ok()
+            };
             // Others may be on the next page.
             let is_seen = |sequence: u64| page.next.is_none_or(|next| sequence < next);
             for sequence in (first..=last).take_while(|&it| is_seen(it)).filter(|&it| !found(it)) {

@@ -46,5 +46,8 @@ pub(crate) async fn list(call: &mut Call) -> Outcome {
         answer["first"] = first.into();
         answer["compressed"] = page.compressed.into();
     }
+    if !page.unreadable.is_empty() {
+        answer["unreadable"] = page.unreadable.into();
+    }
     Ok(Answer::Value(answer))
 }
