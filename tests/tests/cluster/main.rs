@@ -46,6 +46,7 @@ mod shared_prefetch;
 mod shovels_of_clusters;
 mod stale_decisions;
 mod stalled_clients;
+mod standby;
 mod stomp;
 mod storage_limit;
 mod streams_of_clusters;

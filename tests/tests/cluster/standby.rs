@@ -1,0 +1,77 @@
+//! A standby that lags behind the voters, which never wait for it.
+
+use amq_protocol::protocol::confirm;
+use rustix::process::Signal;
+use warrenmq_tests::cluster::Cluster;
+use warrenmq_tests::disk::SmallDisk;
+use warrenmq_tests::http::{Http, WITH_API};
+use warrenmq_tests::methods::{queue_declare, queue_delete, table, text};
+use warrenmq_tests::{Wire, With, eventually, eventually_within};
+
+use crate::scaling::{join, publish_to_all};
+
+const STANDBY: &str = "cluster.standby = true\n";
+
+fn has_caught_up(cluster: &Cluster) -> bool {
+    cluster.status(0).matches("has all data").count() == 4
+}
+
+#[test]
+fn a_standby_refuses_a_user_whose_deletion_it_has_not_applied_yet() {
+    /// The request races with the standby's copy of the deletion.
+    const ROUNDS: usize = 10;
+    let mut cluster = Cluster::start_with(WITH_API);
+    join(&mut cluster, "d", &format!("{STANDBY}{WITH_API}"), 0);
+    eventually("the standby has caught up", || has_caught_up(&cluster));
+    let (voter, standby) = (Http::of(cluster.node(0)), Http::of(cluster.node(3)));
+    for round in 0..ROUNDS {
+        let user = format!("/api/users/former{round}");
+        voter.done("PUT", &user, r#"{"password": "p", "tags": "administrator"}"#);
+        let as_user = standby.by(&format!("former{round}:p"));
+        let add_user = || as_user.ask("PUT", "/api/users/added", r#"{"password": "p", "tags": ""}"#).status;
+        eventually("the standby accepts the user", || add_user() / 100 == 2);
+        cluster.node(3).signal(Signal::STOP);
+        voter.done("DELETE", &user, "");
+        std::thread::scope(|scope| {
+            let request = scope.spawn(add_user);
+            // This request gives the other one the time to reach the paused node.
+            voter.get("/api/users");
+            cluster.node(3).signal(Signal::CONT);
+            assert_eq!(request.join().expect("the request is answered"), 401, "round {round}");
+        });
+    }
+}
+
+#[test]
+fn a_standby_that_streams_have_filled_catches_up_after_their_deletion() {
+    const STREAMS: usize = 6;
+    const MESSAGES: u64 = 450;
+    /// A catch-up waits up to 30 s for space before each further deletion.
+    const CATCH_UP_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(120);
+    let Some(disk) = SmallDisk::mount(30) else { return };
+    let config = "message_log.file_size = 2MiB\ndisk_free_limit.absolute = 2MiB\n";
+    let configs = ["", "", "", STANDBY].map(|more| format!("{config}{more}"));
+    let cluster = Cluster::start_many(&configs, |setup| {
+        if setup.data_dir.as_ref().is_some_and(|dir| dir.ends_with("d")) {
+            setup.data_dir = Some(disk.data_dir());
+        }
+    });
+    eventually("the node is a standby", || cluster.status(0).contains("Standby: d") && has_caught_up(&cluster));
+    publish_to_all(cluster.node(0), 12, "first");
+    let mut client = Wire::open(cluster.node(0));
+    let streams: Vec<String> = (0..STREAMS).map(|number| format!("s{number}")).collect();
+    for stream in &streams {
+        let arguments = table([("x-queue-type", text("stream")), ("x-queue-leader-locator", text("balanced"))]);
+        client.call(queue_declare(stream).with(|m| (m.durable, m.arguments) = (true, arguments)));
+    }
+    client.call(confirm::Select::default());
+    let body = "x".repeat(100_000);
+    for (number, stream) in (1..=MESSAGES).zip(streams.iter().cycle()) {
+        client.publish("", stream, &*body);
+        client.all_confirmed(number..=number);
+    }
+    eventually("the disk of the standby is full", || disk.free_bytes() < 2 << 20);
+    streams.iter().for_each(|stream| _ = client.call(queue_delete(stream)));
+    publish_to_all(cluster.node(0), 12, "second");
+    eventually_within(CATCH_UP_TIMEOUT, "the standby has caught up", || has_caught_up(&cluster));
+}
