@@ -324,6 +324,19 @@ pub fn is_displaced(fs: &dyn FileSystem, path: &Path, known: Option<Inode>, min_
 /// If more quarantined copies of one file cannot be opened, the whole directory is probably unreadable.
 const MAX_UNOPENED_COPIES: u32 = 100;
 
+/// Creates a file, and first its directory if another program has deleted that.
+pub(crate) fn create_with_dir(fs: &dyn FileSystem, path: &Path) -> io::Result<Arc<dyn File>> {
+    match (fs.create(path), path.parent()) {
+        (Err(error), Some(dir)) if error.kind() == io::ErrorKind::NotFound => {
+            fs.create_dir(dir)?;
+            dir.parent().map_or(Ok(()), |parent| fs.sync_dir(parent))?;
+            tracing::error!(directory = %dir.display(), "a directory of the node was deleted; created it again");
+            fs.create(path)
+        }
+        (created, _) => created,
+    }
+}
+
 /// A name under which a file can be set aside: its own with this extension, and a number before it if there is one of that name already.
 ///
 /// # Errors

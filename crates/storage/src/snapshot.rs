@@ -329,7 +329,7 @@ impl Snapshots {
     }
 
     fn write(&self, path: &Path, header: &SnapshotHeader, parts: &[Bytes]) -> Result<(), StorageError> {
-        let file = self.fs.create(path).map_err(StorageError::io("create", path))?;
+        let file = crate::fs::create_with_dir(&*self.fs, path).map_err(StorageError::io("create", path))?;
         let head = header.encode();
         let mut slices = vec![IoSlice::new(&head)];
         slices.extend(parts.iter().filter(|part| !part.is_empty()).map(|part| IoSlice::new(part)));
@@ -344,7 +344,11 @@ impl Snapshots {
     }
 
     fn generations(&self, name: &str) -> Result<Vec<u64>, StorageError> {
-        let listed = self.fs.list(&self.dir).map_err(StorageError::io("list", &self.dir))?;
+        let listed = match self.fs.list(&self.dir) {
+            // The next write creates the directory again.
+            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+            listed => listed.map_err(StorageError::io("list", &self.dir))?,
+        };
         let mut found: Vec<u64> = listed.iter().filter_map(|listed| parse_name(&listed.name, name)).collect();
         found.sort_unstable();
         Ok(found)

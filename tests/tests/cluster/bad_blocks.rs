@@ -154,6 +154,24 @@ fn a_repeated_reset_keeps_the_data_for_a_repair_that_its_first_attempt_found() {
 }
 
 #[test]
+fn deleted_directories_are_repaired_while_the_node_runs() {
+    let Some(faults) = DiskFaults::new() else { return };
+    let mut cluster = cluster(&faults);
+    let dir = cluster.node(0).data_dir();
+    // A rename cannot race with the creation of a file.
+    for name in ["segments", "snapshots"] {
+        let deleted = dir.join(format!("deleted-{name}"));
+        fs::rename(dir.join(name), &deleted).and_then(|()| fs::remove_dir_all(deleted)).expect("it exists");
+    }
+    eventually("a scrub succeeds", || cluster.node(0).ctl(&["scrub"]).status.success());
+    locate(&dir.join("segments"), ".segment", 17);
+    cluster.stop(0);
+    cluster.start_one(0);
+    assert!(!dir.join("quarantine-1").exists());
+    assert_has_all(cluster.node(0), "queue", COUNT);
+}
+
+#[test]
 fn a_move_waits_for_the_repair_of_a_corrupt_message() {
     let Some(faults) = DiskFaults::new() else { return };
     let cluster = cluster(&faults);

@@ -58,7 +58,7 @@ impl<F: Deref<Target: FileSystem>> SegmentWriter<F> {
         group: GroupId,
     ) -> Result<Self, StorageError> {
         let path = unfinished(dir, number);
-        let file = fs.create(&path).map_err(StorageError::io("create", &path))?;
+        let file = crate::fs::create_with_dir(&*fs, &path).map_err(StorageError::io("create", &path))?;
         let buffer = vec![0; SEGMENT_HEADER_BYTES];
         let (index, pending, counter) = Default::default();
         Ok(SegmentWriter {
