@@ -1,6 +1,6 @@
 //! The life of a broker, from its start to its end.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -95,7 +95,7 @@ impl Broker {
 
     /// Removes this node from its cluster, and returns when the others no longer need its vote. The caller then empties the data
     /// directory; [`crate::is_leaving`] shows that this was interrupted. The caller must keep the data if there are
-    /// [`crate::unrepaired_peers`].
+    /// [`crate::reasons_to_keep_data`].
     ///
     /// # Errors
     /// The cluster has no majority, or still needs this node.
@@ -107,7 +107,7 @@ impl Broker {
         // A node can have failed meanwhile.
         self.check_leaving().await?;
         let is_repeated = durable::is_leaving(dir);
-        if let Err(error) = durable::begin_leaving(dir, &unrepaired) {
+        if let Err(error) = durable::begin_leaving(dir, &self.reasons_to_keep_data(&unrepaired)) {
             if !is_repeated {
                 // The file can exist without its contents, for example on a full disk.
                 let _ = durable::cancel_leaving(dir);
@@ -136,6 +136,22 @@ impl Broker {
         Ok(())
     }
 
+    /// Why this node can have the only intact copy of a message after it has left.
+    fn reasons_to_keep_data(&self, unrepaired: &[String]) -> Vec<String> {
+        let mut reasons: Vec<String> =
+            unrepaired.iter().map(|node| format!("The corrupt data on {node} is not repaired yet.")).collect();
+        let shards = self.node.shards();
+        let has_messages =
+            || shards.table().shard_ids().any(|id| shards.replica_bytes(id).is_some_and(|bytes| bytes > 0));
+        // Corruption is unknown until a node reads the file, and a restart forgets it.
+        if let [other] = &self.admin().other_members()[..]
+            && has_messages()
+        {
+            reasons.push(format!("Only {other} has another copy of the messages; verify it with `rabbitmqctl scrub`."));
+        }
+        reasons
+    }
+
     /// Checks that the removal can complete. A committed one cannot be undone, and would take effect whenever enough nodes return.
     async fn check_leaving(&self) -> Result<(), AdminError> {
         if durable::is_leaving(&self.settings().data_dir) {
@@ -154,7 +170,7 @@ impl Broker {
     }
 
     /// Waits for the repairs of the other nodes, for which this node can have the only intact copy. Returns the nodes that still need one.
-    async fn await_repairs_of_others(&self) -> BTreeSet<String> {
+    async fn await_repairs_of_others(&self) -> Vec<String> {
         let started = tokio::time::Instant::now();
         let (mut reports, mut changed_at) = (BTreeMap::new(), started);
         loop {

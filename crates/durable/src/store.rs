@@ -446,31 +446,31 @@ pub fn cancel_leaving(dir: &Path) -> std::io::Result<()> {
     mark(dir, LEAVING, false)
 }
 
-/// Records that the node is leaving its cluster, and adds nodes to its [unrepaired peers](unrepaired_peers).
+/// Records that the node is leaving its cluster, and adds to its [reasons to keep the data](reasons_to_keep_data).
 ///
 /// # Errors
 /// The directory cannot be written.
-pub fn begin_leaving(dir: &Path, unrepaired: &BTreeSet<String>) -> std::io::Result<()> {
+pub fn begin_leaving(dir: &Path, reasons: &[String]) -> std::io::Result<()> {
     storage::check_data_dir(dir)?;
     let mut file = std::fs::File::options().create(true).append(true).open(dir.join(LEAVING))?;
-    unrepaired.iter().try_for_each(|node| file.write_all(format!("{node}\n").as_bytes()))?;
+    reasons.iter().try_for_each(|reason| file.write_all(format!("{reason}\n").as_bytes()))?;
     file.sync_all()?;
     std::fs::File::open(dir)?.sync_all()
 }
 
-/// The nodes that had corrupt data during any attempt of the current reset. The leaving node can have the only intact copy, so it keeps
-/// its data if there are any. After its removal, it can no longer ask them.
+/// Why the leaving node can have the only intact copy of some data, as sentences from all attempts of the current reset. After its
+/// removal, it can no longer ask the other nodes.
 ///
 /// # Errors
 /// The record cannot be read.
-pub fn unrepaired_peers(dir: &Path) -> std::io::Result<BTreeSet<String>> {
-    let mut names = Vec::new();
+pub fn reasons_to_keep_data(dir: &Path) -> std::io::Result<BTreeSet<String>> {
+    let mut text = Vec::new();
     match std::fs::File::open(dir.join(LEAVING)) {
-        Ok(file) => _ = file.take(MAX_REASON_BYTES).read_to_end(&mut names)?,
+        Ok(file) => _ = file.take(MAX_REASON_BYTES).read_to_end(&mut text)?,
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         Err(error) => return Err(error),
     }
-    Ok(String::from_utf8_lossy(&names).lines().map(str::to_owned).collect())
+    Ok(String::from_utf8_lossy(&text).lines().map(str::to_owned).collect())
 }
 
 /// Why the node of a data directory must not start, if its cluster has dismissed it or a read error may hide that.

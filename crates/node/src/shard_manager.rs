@@ -87,10 +87,10 @@ impl ShardManager {
         }
     }
 
-    /// Whether this node is leaving its cluster, and can have the only intact copy of data that is corrupt elsewhere.
+    /// Whether this node is leaving its cluster, and can have the only intact copy of some data.
     fn keeps_replicas(&self) -> bool {
         let dir = self.shards.store().dir();
-        durable::is_leaving(dir) && !durable::unrepaired_peers(dir).is_ok_and(|nodes| nodes.is_empty())
+        durable::is_leaving(dir) && !durable::reasons_to_keep_data(dir).is_ok_and(|reasons| reasons.is_empty())
     }
 
     /// Returns whether the step is done.

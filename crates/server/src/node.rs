@@ -304,9 +304,9 @@ pub(crate) async fn leave_cluster(
     };
     broker.node().close().await;
     left?;
-    let unrepaired = broker::unrepaired_peers(&config.data_dir).context("cannot read the record of the reset")?;
+    let reasons = broker::reasons_to_keep_data(&config.data_dir).context("cannot read the record of the reset")?;
     Ok(match broker.node().membership().dismissal() {
-        _ if !unrepaired.is_empty() => Removal::Unrepaired(unrepaired.into_iter().collect()),
+        _ if !reasons.is_empty() => Removal::Unverified(Vec::from_iter(reasons).join(" ")),
         None | Some(Dismissal::Removed(_)) => Removal::Replicated,
         Some(_) => Removal::Unreplicated,
     })
@@ -318,8 +318,8 @@ pub(crate) enum Removal {
     Replicated,
     /// The cluster continues without having removed the node, and can lack messages that the node has confirmed.
     Unreplicated,
-    /// These nodes have corrupt data, of which the node can have the only intact copy.
-    Unrepaired(Vec<String>),
+    /// The node can have the only intact copy of some data, for the stated reasons.
+    Unverified(String),
 }
 
 /// What `warrenmq ctl` can ask of the node beside the broker. No secrets are in it.

@@ -533,10 +533,7 @@ impl Supervisor {
             match self.leave(disconnected).await.context("this node cannot leave its cluster")? {
                 Removal::Replicated => self.erase().map(|()| None)?,
                 Removal::Unreplicated => Some(self.retire("reset")?),
-                Removal::Unrepaired(nodes) => {
-                    let nodes = nodes.join(", ");
-                    Some(format!("The corrupt data on {nodes} is not repaired yet. {}", self.retire("reset")?))
-                }
+                Removal::Unverified(reasons) => Some(format!("{reasons} {}", self.retire("reset")?)),
             }
         };
         *state = State::Stopped(Stored::EMPTY);

@@ -146,11 +146,24 @@ fn a_repeated_reset_keeps_the_data_for_a_repair_that_its_first_attempt_found() {
     let cluster = cluster(&faults);
     let [node, leaving, _] = cluster.nodes();
     leaving.ctl_ok(&["stop_app"]);
-    std::fs::write(leaving.data_dir().join("leaving"), "a\n").expect("the directory is writable");
+    std::fs::write(leaving.data_dir().join("leaving"), "The corrupt data on a is not repaired yet.\n")
+        .expect("the directory is writable");
     eventually("the node is removed", || node.ctl(&["forget_cluster_node", "b"]).status.success());
     let output = leaving.ctl_ok(&["reset"]);
     assert!(output.contains("before-reset-1") && output.contains("corrupt data on a"), "{output}");
     locate(&leaving.data_dir().join("before-reset-1/streams"), ".segment", 17);
+}
+
+#[test]
+fn a_reset_keeps_the_data_if_only_one_other_copy_remains() {
+    let Some(faults) = DiskFaults::new() else { return };
+    let cluster = cluster(&faults);
+    for (node, is_kept) in [(cluster.node(2), false), (cluster.node(1), true)] {
+        node.ctl_ok(&["stop_app"]);
+        let output = node.ctl_ok(&["reset"]);
+        assert_eq!(output.contains("before-reset-1"), is_kept, "{output}");
+    }
+    locate(&cluster.node(1).data_dir().join("before-reset-1/segments"), ".segment", 17);
 }
 
 #[test]
