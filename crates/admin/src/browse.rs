@@ -41,7 +41,7 @@ const STEP_PATIENCE: Duration = Duration::from_secs(5);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// While nobody leads the queue it is asked again, so often and with such a pause.
 const TRIES: u32 = 15;
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// A page waits for this many pauses for the repair of corrupt messages. It must end within [`RESPONSE_TIMEOUT`].
 const REPAIR_PAUSES: u32 = 25;
 
@@ -316,7 +316,13 @@ impl Admin {
     }
 
     /// Whether a page should read a chunk again, because the `missing` messages may have been consumed meanwhile, or are being repaired.
-    async fn awaits_repair(&self, record: &QueueRecord, seen: &Seen, missing: &[u64], wait: &mut RepairWait) -> bool {
+    pub(crate) async fn awaits_repair(
+        &self,
+        record: &QueueRecord,
+        seen: &Seen,
+        missing: &[u64],
+        wait: &mut RepairWait,
+    ) -> bool {
         let (Some(&first), Seen::OnDisk { chunk, .. }, Some(shard)) = (missing.first(), seen, record.location.shard())
         else {
             return false;
@@ -357,14 +363,14 @@ impl Admin {
 
 /// The progress of a page's wait for corrupt messages.
 #[derive(Default)]
-struct RepairWait {
+pub(crate) struct RepairWait {
     /// The first message that the previous read has lacked.
     first_missing: Option<u64>,
     pauses: u32,
 }
 
 /// The messages that the queue has, but that the read of their chunk has not `found`. Both lists are sorted.
-fn missing_sequences(seen: &Seen, found: &[Found]) -> Vec<u64> {
+pub(crate) fn missing_sequences(seen: &Seen, found: &[Found]) -> Vec<u64> {
     let Seen::OnDisk { messages, .. } = seen else { return Vec::new() };
     let is_missing = |sequence: &Sequence| found.binary_search_by_key(sequence, |it| it.sequence).is_err();
     messages.iter().map(|outline| outline.sequence).filter(is_missing).map(|sequence| sequence.0).collect()

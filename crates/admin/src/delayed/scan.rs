@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use dead_letter::delayed_message::DelayedMessage;
-use queue::{Message, QueueId, Sequence, Standing};
+use queue::{Look, Message, QueueId, Sequence, Standing};
 use replication::PeerRequest;
 use runtime::clock;
 use serde::{Deserialize, Serialize};
@@ -15,7 +15,9 @@ use tokio::time::{Instant, sleep};
 use topology::QueueRecord;
 
 use super::DelayedFilter;
-use crate::browse::{Found, MAX_PAGE_BYTES, PAGES, look_at, page_from_json, page_to_json};
+use crate::browse::{
+    Found, MAX_PAGE_BYTES, PAGES, RETRY_PAUSE, RepairWait, look_at, missing_sequences, page_from_json, page_to_json,
+};
 use crate::request::Request;
 use crate::{Admin, AdminError, Browsed, Page};
 
@@ -118,17 +120,31 @@ impl Admin {
         self.scan_here(request).await.map_or(Value::Null, Step::into_json)
     }
 
+    /// Reads the messages of one step. It waits for the repair of corrupt ones, and skips those that remain corrupt.
+    async fn read_step(&self, record: &QueueRecord, from: Sequence) -> Option<(Look, Vec<Found>)> {
+        let mut repair = RepairWait::default();
+        'look: loop {
+            let look = look_at(self.node.shards(), record.location, record.id, from).await.ok()??;
+            let mut all = Vec::new();
+            for seen in look.seen.iter().chain(&look.settled) {
+                let found = self.read(record, &look, seen).await?;
+                if self.awaits_repair(record, seen, &missing_sequences(seen, &found), &mut repair).await {
+                    sleep(RETRY_PAUSE).await;
+                    continue 'look;
+                }
+                all.extend(found);
+            }
+            return Some((look, all));
+        }
+    }
+
     /// Returns `None` if this node does not lead the queue, or compaction has just moved the messages.
     async fn scan_here(&self, request: &ScanRequest) -> Option<Step> {
         let (queue, sequences) = (QueueId(request.queue), &request.sequences);
         let filter = DelayedFilter::read(request.filter.as_object()?).ok()?;
         let record = self.node.directory().vhost_of(queue)?.read().find_queue_by_id(queue).cloned()?;
         let _permit = PAGES.acquire().await.ok()?;
-        let look = look_at(self.node.shards(), record.location, queue, Sequence(sequences.start)).await.ok()??;
-        let mut all = Vec::new();
-        for seen in look.seen.iter().chain(&look.settled) {
-            all.extend(self.read(&record, &look, seen).await?);
-        }
+        let (look, mut all) = self.read_step(&record, Sequence(sequences.start)).await?;
         all.retain(|found| sequences.contains(&found.sequence.0));
         all.sort_by_key(|found| found.sequence);
         let next = look.next.map(|next| next.0).filter(|next| sequences.contains(next));
