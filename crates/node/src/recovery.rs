@@ -315,9 +315,11 @@ impl Node {
         let removals = former.iter().map(|node| ClusterOp::RemoveNode { member: node.member.raw() });
         // The log can contain the removal of this node, for example after an interrupted reset.
         let addition = ClusterOp::AddNode { member: self.peers().me().raw(), node: self.peers().own_record() };
-        let promotion = self.is_standby().then(|| NodeFlag::Standby.set(self.peers().me(), false).into());
+        let (me, stored) = (self.peers().me(), StoredPlacement::read(self.directory()));
+        let flags = [(NodeFlag::Standby, self.is_standby()), (NodeFlag::Shrunk, stored.shrunk.contains(&me))];
+        let promotion = flags.into_iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag.set(me, false).into());
         // A shard would wait forever for the former members in its record to become voters.
-        let records = StoredPlacement::read(self.directory()).clear_node_lists().into_iter().map(metadata::Op::from);
+        let records = stored.clear_node_lists().into_iter().map(metadata::Op::from);
         for op in removals.chain([addition]).map(metadata::Op::from).chain(promotion).chain(records) {
             let change = Change { vhost: "".into(), op };
             self.metadata().send(MetadataInput::Change { change, reply_to: None });

@@ -1204,6 +1204,20 @@ fn grow_fails_on_a_node_without_a_majority() {
 }
 
 #[test]
+fn a_recovered_node_is_no_longer_shrunk() {
+    let mut cluster = start(4, FACTOR_3);
+    await_placement(cluster.node(0), "abcd", 3);
+    cluster.node(3).ctl_ok(&["shrink", "d"]);
+    (0..4).rev().for_each(|node| cluster.stop(node));
+    let (succeeded, report) = recover(&cluster, 3, &["--accept-loss"]);
+    assert!(succeeded, "{report}");
+    cluster.start_one(3);
+    let status = cluster.node(3).ctl_ok(&["cluster_status", "--formatter", "json"]);
+    let status: Value = serde_json::from_str(&status).expect("JSON");
+    assert_eq!(status["placement"]["shrunk"], json!([]));
+}
+
+#[test]
 fn a_shrunk_node_stays_shrunk_with_a_new_disk() {
     let mut cluster = start(4, FACTOR_3);
     await_placement(cluster.node(0), "abcd", 3);
