@@ -207,7 +207,12 @@ impl Admin {
                 problems.push(Problem { severity, ..node_down(&node.name, has_quorum) });
             } else if progress.has_all_data(node.member) == Some(false) {
                 let (lag, groups) = (progress.lag(node.member, true), progress.unacknowledged_groups(node.member));
-                problems.push(replication_lag(&node.name, lag, groups));
+                let mut problem = replication_lag(&node.name, lag, groups);
+                if node.is_standby {
+                    "A failover to this standby would lose what it lacks. Check its link and its disk"
+                        .clone_into(&mut problem.next_step);
+                }
+                problems.push(problem);
             }
             if node.wants_standby && !node.is_standby {
                 problems.push(voting_standby(&node.name));
