@@ -205,8 +205,7 @@ fn a_move_reports_a_message_that_is_corrupt_on_all_nodes() {
     Wire::open(cluster.node(0)).call(queue_declare("new").with(|m| m.durable = true));
     let output = cluster.node(1).ctl(&["move_messages", "queue", "new"]);
     let report = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    // The repair can give the message up first.
-    assert!(report.contains("is corrupt") || cluster.node(0).log().contains("are lost"), "{report}");
+    assert!(report.contains("is corrupt"), "{report}");
 }
 
 #[test]

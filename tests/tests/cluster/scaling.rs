@@ -1225,7 +1225,7 @@ fn a_shrunk_node_stays_shrunk_with_a_new_disk() {
     cluster.lose_disk(3);
     cluster.start_one(3);
     eventually("the node has rejoined", || cluster.status(3).matches("has all data").count() == 4);
-    assert!(cluster.status(0).contains("Shrunk: d"));
+    assert!(cluster.node(0).ctl_ok(&["cluster_status"]).contains("Shrunk: d"));
     let (_, refusal) = cluster.node(3).ctl_fails(&["shrink", "a"]);
     assert!(refusal.contains("replication"), "{refusal}");
     cluster.node(0).ctl_ok(&["grow", "d", "all"]);

@@ -56,7 +56,8 @@ fn a_standby_that_streams_have_filled_catches_up_after_their_deletion() {
             setup.data_dir = Some(disk.data_dir());
         }
     });
-    eventually("the node is a standby", || cluster.status(0).contains("Standby: d") && has_caught_up(&cluster));
+    let is_standby = || cluster.node(0).ctl_ok(&["cluster_status"]).contains("Standby: d");
+    eventually("the node is a standby", || is_standby() && has_caught_up(&cluster));
     publish_to_all(cluster.node(0), 12, "first");
     let mut client = Wire::open(cluster.node(0));
     let streams: Vec<String> = (0..STREAMS).map(|number| format!("s{number}")).collect();
