@@ -144,7 +144,7 @@ pub struct Page {
     pub end: u64,
     /// Messages of a stream that were passed over: they are compressed in batches, which only clients of the stream protocol read.
     pub compressed: u64,
-    /// The sequence numbers of the messages of a queue that were skipped because they are corrupt.
+    /// The sequence numbers of the messages of a queue that were skipped because they are corrupt or unreadable.
     pub unreadable: Vec<u64>,
 }
 
@@ -287,15 +287,15 @@ impl Admin {
             page.next = look.next.map(|next| next.0);
             page.end = look.end.0;
             for seen in &look.seen {
-                let read = self.read(record, &look, seen).await;
-                let missing = read.as_ref().map(|found| missing_sequences(seen, found)).unwrap_or_default();
+                let found = self.read(record, &look, seen).await.unwrap_or_default();
+                let missing = missing_sequences(seen, &found);
                 must_look = self.awaits_repair(record, seen, &missing, &mut repair).await;
-                let Some(found) = read.filter(|_| !must_look) else {
+                if must_look {
                     // The next look has the new location of moved or repaired messages.
                     page.next = Some(first_of(seen));
                     tokio::time::sleep(RETRY_PAUSE).await;
                     break;
-                };
+                }
                 page.unreadable.extend(missing);
                 for found in found {
                     if page.messages.len() >= count || bytes >= MAX_PAGE_BYTES || page.examined >= MAX_EXAMINED {
@@ -315,7 +315,7 @@ impl Admin {
         Ok(page)
     }
 
-    /// Whether a page should read a chunk again, because the `missing` messages may have been consumed meanwhile, or are being repaired.
+    /// Whether a page should read a chunk again, because the `missing` messages may have been consumed or moved meanwhile, or are being repaired.
     pub(crate) async fn awaits_repair(
         &self,
         record: &QueueRecord,
@@ -328,7 +328,7 @@ impl Admin {
             return false;
         };
         wait.pauses += 1;
-        if wait.first_missing.replace(first) != Some(first) {
+        if wait.first_missing.replace((first, chunk.file)) != Some((first, chunk.file)) {
             return wait.pauses <= REPAIR_PAUSES;
         }
         let (node, queue, chunk) = (std::sync::Arc::clone(&self.node), record.id, *chunk);
@@ -349,10 +349,7 @@ impl Admin {
         let (node, queue) = (std::sync::Arc::clone(&self.node), record.id);
         let group = shard_group(record.location.shard()?);
         let reading = tokio::task::spawn_blocking(move || read_to_look(node.store(), group, queue, &chunk));
-        let messages = match reading.await.ok()? {
-            Err(error) if error.damage().is_some() => Vec::new(),
-            read => read.ok()?,
-        };
+        let messages = reading.await.ok()?.ok()?;
         let sights = messages.into_iter().filter_map(|(number, message, stamp)| {
             let index = outlines.binary_search_by_key(&number, |outline| outline.sequence.0).ok()?;
             Some(outlines[index].complete(message, stamp))
@@ -364,8 +361,8 @@ impl Admin {
 /// The progress of a page's wait for corrupt messages.
 #[derive(Default)]
 pub(crate) struct RepairWait {
-    /// The first message that the previous read has lacked.
-    first_missing: Option<u64>,
+    /// The first message that the previous read has lacked, and its file.
+    first_missing: Option<(u64, u64)>,
     pauses: u32,
 }
 

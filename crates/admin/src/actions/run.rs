@@ -116,7 +116,7 @@ pub(super) async fn run(shared: Arc<Administration>, action: Arc<Action>) -> Res
         for &sequence in page.unreadable.iter().filter(|&&it| it <= last && it < end) {
             action.fail(
                 sequence,
-                "the message is corrupt on the queue's leader; run 'rabbitmqctl scrub' there, and repeat the action",
+                "the message is corrupt or unreadable on the queue's leader; run 'rabbitmqctl scrub' there, and repeat the action",
             );
         }
         if walk.is_named {

@@ -127,12 +127,13 @@ impl Admin {
             let look = look_at(self.node.shards(), record.location, record.id, from).await.ok()??;
             let mut all = Vec::new();
             for seen in look.seen.iter().chain(&look.settled) {
-                let found = self.read(record, &look, seen).await?;
-                if self.awaits_repair(record, seen, &missing_sequences(seen, &found), &mut repair).await {
+                let found = self.read(record, &look, seen).await;
+                let missing = missing_sequences(seen, found.as_deref().unwrap_or_default());
+                if self.awaits_repair(record, seen, &missing, &mut repair).await {
                     sleep(RETRY_PAUSE).await;
                     continue 'look;
                 }
-                all.extend(found);
+                all.extend(found?);
             }
             return Some((look, all));
         }
