@@ -37,7 +37,9 @@ fn a_standby_refuses_a_user_whose_deletion_it_has_not_applied_yet() {
             // This request gives the other one the time to reach the paused node.
             voter.get("/api/users");
             cluster.node(3).signal(Signal::CONT);
-            assert_eq!(request.join().expect("the request is answered"), 401, "round {round}");
+            // The status is 503 if the standby gets no lease in time.
+            let status = request.join().expect("the request is answered");
+            assert!([401, 503].contains(&status), "status {status} in round {round}");
         });
     }
 }
@@ -71,7 +73,8 @@ fn a_standby_that_streams_have_filled_catches_up_after_their_deletion() {
         client.publish("", stream, &*body);
         client.all_confirmed(number..=number);
     }
-    eventually("the disk of the standby is full", || disk.free_bytes() < 2 << 20);
+    let is_full = |log: String| log.contains("cannot grow") || log.contains("catch-up needs disk space");
+    eventually("the disk of the standby is full", || is_full(cluster.node(3).log()));
     streams.iter().for_each(|stream| _ = client.call(queue_delete(stream)));
     publish_to_all(cluster.node(0), 12, "second");
     eventually_within(CATCH_UP_TIMEOUT, "the standby has caught up", || has_caught_up(&cluster));
