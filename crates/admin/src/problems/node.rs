@@ -194,8 +194,8 @@ fn quarantine_advice(dir: &Path) -> String {
         return String::new();
     }
     format!(
-        ". The data directory has files from before a repair: {}. Delete them if the other nodes are healthy and were not restored \
-         from older copies. Otherwise move them to another file system{scrub}",
+        ". The data directory has files from before a repair: {}. Delete them if the other nodes are healthy, were not restored \
+         from older copies, and have not run `recover_shard`. Otherwise move them to another file system{scrub}",
         listed.join(", ")
     )
 }

@@ -72,7 +72,12 @@ pub(super) fn compare(groups: &Groups, member: MemberId, group: GroupId, end: St
 /// gave up can follow the corruption.
 pub(super) fn replaced(map: &ShardMap, ends: &LogEnds) -> Vec<u32> {
     let is_replaced = |(group, end): &(&GroupId, &StoredEnd)| {
-        map.rules().shards.get(group).is_some_and(|record| record.epoch > cluster::epoch_of(Term(end.last.min_term)))
+        end.last.index > 0
+            && map
+                .rules()
+                .shards
+                .get(group)
+                .is_some_and(|record| record.epoch > cluster::epoch_of(Term(end.last.min_term)))
     };
     ends.iter().filter(is_replaced).map(|(group, _)| REPLACED_FLAG | group.0).collect()
 }
