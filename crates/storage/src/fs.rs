@@ -325,7 +325,7 @@ pub fn is_displaced(fs: &dyn FileSystem, path: &Path, known: Option<Inode>, min_
 const MAX_UNOPENED_COPIES: u32 = 100;
 
 /// Creates a file, and first its directory if another program has deleted that.
-pub(crate) fn create_with_dir(fs: &dyn FileSystem, path: &Path) -> io::Result<Arc<dyn File>> {
+pub(crate) fn create_with_dir(fs: &(impl FileSystem + ?Sized), path: &Path) -> io::Result<Arc<dyn File>> {
     match (fs.create(path), path.parent()) {
         (Err(error), Some(dir)) if error.kind() == io::ErrorKind::NotFound => {
             fs.create_dir(dir)?;
