@@ -409,7 +409,7 @@ pub(crate) fn quorum_response(groups: &Groups, map: &ShardMap, request: &[u8]) -
     let healthy = groups.ids().filter(|group| led.contains(group) || is_elsewhere(*group)).map(|group| group.0);
     let ends = log_comparison::decode(request.get(size_of::<u64>() + size_of::<Id>()..).unwrap_or_default());
     let marked = led.iter().filter_map(|group| log_comparison::compare(groups, member, *group, *ends.get(group)?));
-    let marked = marked.chain(log_comparison::replaced(&map, &ends));
+    let marked = marked.chain(log_comparison::replaced(map, &ends));
     let count = SHARD_COUNT_FLAG + groups.table().shard_count();
     [QUORUM_TAG, 1].into_iter().chain(healthy.chain(marked).chain([count]).flat_map(u32::to_le_bytes)).collect()
 }
