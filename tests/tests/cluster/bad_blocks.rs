@@ -197,14 +197,17 @@ fn a_move_waits_for_the_repair_of_a_corrupt_message() {
 }
 
 #[test]
-fn a_move_reports_a_message_that_is_corrupt_on_all_nodes() {
-    let Some(faults) = DiskFaults::new() else { return };
-    let cluster = cluster(&faults);
-    for (path, offset) in cluster.nodes().map(|node| locate(&node.data_dir().join("segments"), ".segment", 17)) {
-        flip(&path, offset);
-    }
-    Wire::open(cluster.node(0)).call(queue_declare("new").with(|m| m.durable = true));
-    let output = cluster.node(1).ctl(&["move_messages", "queue", "new"]);
+fn a_move_on_a_single_node_reports_a_corrupt_message() {
+    let mut cluster = Cluster::empty();
+    cluster.start_single_with("a", CONFIG);
+    let node = cluster.node(0);
+    declare(node);
+    fill(node, 0..COUNT);
+    await_compaction(node);
+    let (path, offset) = locate(&node.data_dir().join("segments"), ".segment", 17);
+    flip(&path, offset);
+    Wire::open(node).call(queue_declare("new").with(|m| m.durable = true));
+    let output = node.ctl(&["move_messages", "queue", "new"]);
     let report = String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned();
     assert!(!output.status.success() && report.contains("is corrupt"), "{report}");
 }
