@@ -192,7 +192,9 @@ fn a_move_waits_for_the_repair_of_a_corrupt_message() {
     flip(&path, offset);
     Wire::open(cluster.node(0)).call(queue_declare("new").with(|m| m.durable = true));
     // The first attempt fails if the repair is slow.
-    eventually("the move succeeds", || cluster.node(1).ctl(&["move_messages", "queue", "new"]).status.success());
+    eventually("the move succeeds", || {
+        !cluster.node(1).ctl_ok(&["move_messages", "queue", "new"]).contains("is corrupt")
+    });
     assert_eq!(Wire::open(cluster.node(0)).ready("new") as usize, COUNT);
 }
 
@@ -207,9 +209,8 @@ fn a_move_on_a_single_node_reports_a_corrupt_message() {
     let (path, offset) = locate(&node.data_dir().join("segments"), ".segment", 17);
     flip(&path, offset);
     Wire::open(node).call(queue_declare("new").with(|m| m.durable = true));
-    let output = node.ctl(&["move_messages", "queue", "new"]);
-    let report = String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned();
-    assert!(!output.status.success() && report.contains("is corrupt"), "{report}");
+    let report = node.ctl_ok(&["move_messages", "queue", "new"]);
+    assert!(report.contains("message 17: the message is corrupt"), "{report}");
 }
 
 #[test]
