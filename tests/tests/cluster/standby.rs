@@ -11,6 +11,7 @@ use warrenmq_tests::{Wire, With, eventually, eventually_within};
 use crate::scaling::{join, publish_to_all};
 
 const STANDBY: &str = "cluster.standby = true\n";
+const CATCH_UP_LACKS_SPACE: &str = "catch-up needs disk space";
 
 fn has_caught_up(cluster: &Cluster) -> bool {
     cluster.status(0).matches("has all data").count() == 4
@@ -46,6 +47,16 @@ fn a_standby_refuses_a_user_whose_deletion_it_has_not_applied_yet() {
 
 #[test]
 fn a_standby_that_streams_have_filled_catches_up_after_their_deletion() {
+    delete_streams_that_fill_the_standby(&["cannot grow", CATCH_UP_LACKS_SPACE]);
+}
+
+#[test]
+fn a_standby_completes_a_catch_up_whose_streams_are_deleted_meanwhile() {
+    delete_streams_that_fill_the_standby(&[CATCH_UP_LACKS_SPACE]);
+}
+
+/// Deletes the streams when the standby has logged one of `full_signs`.
+fn delete_streams_that_fill_the_standby(full_signs: &[&str]) {
     const STREAMS: usize = 6;
     const MESSAGES: u64 = 450;
     /// A catch-up waits up to 30 s for space before each further deletion.
@@ -73,8 +84,9 @@ fn a_standby_that_streams_have_filled_catches_up_after_their_deletion() {
         client.publish("", stream, &*body);
         client.all_confirmed(number..=number);
     }
-    let is_full = |log: String| log.contains("cannot grow") || log.contains("catch-up needs disk space");
-    eventually("the disk of the standby is full", || is_full(cluster.node(3).log()));
+    eventually("the disk of the standby is full", || {
+        full_signs.iter().any(|sign| cluster.node(3).log().contains(sign))
+    });
     streams.iter().for_each(|stream| _ = client.call(queue_delete(stream)));
     publish_to_all(cluster.node(0), 12, "second");
     eventually_within(CATCH_UP_TIMEOUT, "the standby has caught up", || has_caught_up(&cluster));

@@ -547,11 +547,25 @@ fn staged_end(context: &ShardContext, id: QueueId) -> u64 {
     context.store().streams().find(id.0).map_or(0, |stream| stream.staged_end())
 }
 
+/// Writes the unwritten chunks of a stream, which block staging, into the space of its segments before `first_retained`.
+fn expire_unwritten(stream: &Stream, first_retained: u64) -> io::Result<()> {
+    let mut written_end = None;
+    while stream.has_unwritten() && written_end != Some(stream.status().next_offset) {
+        written_end = Some(stream.status().next_offset);
+        stream.expire_before(first_retained);
+        stream.write_unwritten()?;
+    }
+    Ok(())
+}
+
 /// Returns whether the staged end has advanced.
 fn stage(context: &ShardContext, stream: &Stream, offset: u64, supply: &Supply, end: u64) -> io::Result<bool> {
     match *supply {
         Supply::Chunks { ref bytes, starts_segment } => stream.stage(bytes, starts_segment, end),
-        Supply::Expired(first) => stream.stage_from(first.min(end)).map(|()| true),
+        Supply::Expired(first) => {
+            expire_unwritten(stream, first.min(end))?;
+            stream.stage_from(first.min(end)).map(|()| true)
+        }
         Supply::Corrupt(next) => {
             let messages = next.min(end) - offset;
             tracing::error!(
