@@ -143,11 +143,15 @@ impl Broker {
         let shards = self.node.shards();
         let has_messages =
             || shards.table().shard_ids().any(|id| shards.replica_bytes(id).is_some_and(|bytes| bytes > 0));
+        let mut others = self.node.membership().nodes();
+        // A standby can lack any message.
+        others.retain(|node| node.member != self.node.peers().me() && !node.is_standby);
         // Corruption is unknown until a node reads the file, and a restart forgets it.
-        if let [other] = &self.admin().other_members()[..]
+        if let [other] = &others[..]
             && has_messages()
         {
-            reasons.push(format!("Only {other} has another copy of the messages; verify it with `rabbitmqctl scrub`."));
+            let name = &other.name;
+            reasons.push(format!("Only {name} has another copy of the messages; verify it with `rabbitmqctl scrub`."));
         }
         reasons
     }

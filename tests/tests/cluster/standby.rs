@@ -46,6 +46,20 @@ fn a_standby_refuses_a_user_whose_deletion_it_has_not_applied_yet() {
 }
 
 #[test]
+fn a_reset_does_not_count_a_standby_as_another_copy() {
+    let mut cluster = Cluster::start();
+    join(&mut cluster, "d", STANDBY, 0);
+    eventually("the standby has caught up", || has_caught_up(&cluster));
+    cluster.stop(3);
+    publish_to_all(cluster.node(0), 1, "first");
+    for (node, is_kept) in [(cluster.node(2), false), (cluster.node(1), true)] {
+        node.ctl_ok(&["stop_app"]);
+        let output = node.ctl_ok(&["reset"]);
+        assert_eq!(output.contains("before-reset-1"), is_kept, "{output}");
+    }
+}
+
+#[test]
 fn a_standby_that_streams_have_filled_catches_up_after_their_deletion() {
     delete_streams_that_fill_the_standby(&["cannot grow", CATCH_UP_LACKS_SPACE]);
 }
