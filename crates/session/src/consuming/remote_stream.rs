@@ -14,7 +14,7 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 use topology::{QueueRecord, ShardId};
 
-use super::stream_reader::{PERMIT_TIMEOUT, Signal, copy_matches};
+use super::stream_reader::{Signal, await_consumer, copy_matches};
 
 /// How long a subscription waits for the stream's leader to resolve its start position.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -69,7 +69,7 @@ impl RemoteStream {
         result
     }
 
-    /// Sends the next chunks to the connection as an event. Dropping the result cancels the read, or returns its permit.
+    /// Sends the next chunks to the connection as an event. Dropping the result cancels the read, or returns its permits.
     pub(super) fn read(
         self: &Arc<Self>,
         offset: u64,
@@ -80,10 +80,20 @@ impl RemoteStream {
         let (this, filters, signal) = (Arc::clone(self), Arc::clone(filters), Arc::clone(signal));
         let (guard, mut guard_dropped) = oneshot::channel();
         tokio::spawn(async move {
-            let (FetchedChunks { chunks, next_offset, end }, _read_permit) = tokio::select! {
+            let connection_permits = Arc::clone(&signal.connection_permits);
+            let (stream, filter) = (this.record.id, this.filter.clone());
+            let fetch = shards::fetch_stream_chunks(
+                &this.shards,
+                this.shard,
+                stream,
+                offset,
+                filter,
+                &connection_permits.remote,
+            );
+            let (FetchedChunks { chunks, next_offset, end }, _connection_permit, read_permit) = tokio::select! {
                 biased;
                 _ = &mut guard_dropped => return,
-                fetched = shards::fetch_stream_chunks(&this.shards, this.shard, this.record.id, offset, this.filter.clone()) => fetched,
+                fetched = fetch => fetched,
             };
             let position = ReadPosition::Remote { offset: next_offset, is_at_end: next_offset >= end };
             match scan_permits.filter(|_| !filters.are_none()) {
@@ -99,7 +109,7 @@ impl RemoteStream {
                     let _ = finished.await;
                 }
             }
-            let _ = timeout(PERMIT_TIMEOUT, guard_dropped).await;
+            await_consumer(guard_dropped, read_permit).await;
         });
         guard
     }

@@ -13,6 +13,7 @@ use rustc_hash::FxHashMap;
 use super::channel::{Channel, Consumer};
 use super::responders::Responders;
 use super::resume::Wave;
+use super::stream_reader::ConnectionPermits;
 use super::unacked::UnackedTable;
 use crate::channels::{Pending, not_open};
 use crate::context::Context;
@@ -40,6 +41,8 @@ pub(crate) struct Consuming {
     pub(super) next_timeout: Option<Instant>,
     /// The cost of the deliveries that the adapter has taken and not yet written to the socket.
     pub(super) unwritten_cost: usize,
+    /// The permits for the background reads of its stream consumers. The first such consumer creates them.
+    pub(super) stream_reads: Option<Arc<ConnectionPermits>>,
 }
 
 /// A consumer, or the holder of fetched messages, that is detached from its queue.

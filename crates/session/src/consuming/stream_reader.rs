@@ -35,10 +35,26 @@ const READ_AHEAD_CHUNKS: usize = 256;
 const UNRESERVED_BYTES: usize = 8 * 1024;
 /// A consumer with a filter reads in the background from this lag on, because credit does not limit the messages that it skips.
 const INLINE_SCAN_BYTES: u64 = 8 * 1024;
-/// A finished read returns its permit after this time at the latest, so that a stalled connection does not stop the reads of others.
-pub(super) const PERMIT_TIMEOUT: Duration = Duration::from_millis(250);
+/// A finished read returns the node's permit after this time at the latest, so that a stalled connection does not stop other reads.
+const PERMIT_TIMEOUT: Duration = Duration::from_millis(250);
+/// The most background reads of one kind whose results a connection has not seen.
+const MAX_CONNECTION_READS: usize = 16;
 /// The delay before a failed disk read is repeated.
 const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The permits for the background reads of one connection. They have no timeout, so results do not accumulate while the connection is slow.
+#[derive(Debug)]
+pub(super) struct ConnectionPermits {
+    local: Semaphore,
+    /// These are separate, so that an unresponsive node does not delay the local reads.
+    pub(super) remote: Semaphore,
+}
+
+impl Default for ConnectionPermits {
+    fn default() -> Self {
+        Self { local: Semaphore::new(MAX_CONNECTION_READS), remote: Semaphore::new(MAX_CONNECTION_READS) }
+    }
+}
 
 /// How many more messages the client accepts.
 #[derive(Debug)]
@@ -90,7 +106,7 @@ pub(super) struct StreamReader {
     read_permits: Arc<Semaphore>,
     /// `Some` if the consumer has a filter of any kind.
     scan_permits: Option<Arc<Semaphore>>,
-    /// Dropping it returns the permit of the last background read, or cancels a read that still waits for one.
+    /// Dropping it returns the permits of the last background read, or cancels a read that still waits for them.
     read_guard: Option<oneshot::Sender<()>>,
     /// The error that ended the last background read. It takes effect when the chunks before it are delivered.
     read_error: Option<ReadError>,
@@ -136,6 +152,7 @@ impl fmt::Debug for StreamReader {
 pub(super) struct Signal {
     handle: Weak<ConnectionHandle>,
     consumer: u32,
+    pub(super) connection_permits: Arc<ConnectionPermits>,
 }
 
 impl Signal {
@@ -164,6 +181,7 @@ impl StreamReader {
         spec: &mut SubscribeSpec,
         prefetch: u32,
         record: &Arc<QueueRecord>,
+        connection_permits: Arc<ConnectionPermits>,
     ) -> Result<Self, Refusal> {
         let label = cx.queue_text(&record.name);
         let refused = |code, text| Refusal::new(code, text, MethodId::BASIC_CONSUME);
@@ -221,7 +239,7 @@ impl StreamReader {
             batch: Vec::new().into_iter(),
             next: None,
             window_end: 0,
-            signal: Arc::new(Signal { handle: Arc::downgrade(&cx.handle), consumer }),
+            signal: Arc::new(Signal { handle: Arc::downgrade(&cx.handle), consumer, connection_permits }),
         })
     }
 
@@ -470,14 +488,16 @@ impl StreamReader {
         reader.release_buffer();
         self.ahead.shrink_to_fit();
         tokio::spawn(async move {
+            let connection_permits = Arc::clone(&signal.connection_permits);
             let acquire = async {
+                let connection_permit = connection_permits.local.acquire().await;
                 let scan_permit = match &scan_permits {
                     Some(permits) => Some(permits.acquire().await),
                     None => None,
                 };
-                (scan_permit, permits.acquire().await)
+                (connection_permit, scan_permit, permits.acquire().await)
             };
-            let (scan_permit, _read_permit) = tokio::select! {
+            let (_connection_permit, scan_permit, read_permit) = tokio::select! {
                 biased;
                 _ = &mut guard_dropped => return,
                 acquired = acquire => acquired,
@@ -491,7 +511,7 @@ impl StreamReader {
             });
             let _ = finished.await;
             drop(scan_permit);
-            let _ = tokio::time::timeout(PERMIT_TIMEOUT, guard_dropped).await;
+            await_consumer(guard_dropped, read_permit).await;
         });
     }
 
@@ -584,6 +604,15 @@ impl StreamReader {
             waker.wake();
         }
         Ok(false)
+    }
+}
+
+/// Waits until the consumer has seen the result of a read. The node's permit is returned after [`PERMIT_TIMEOUT`] at the latest.
+pub(super) async fn await_consumer(mut guard_dropped: oneshot::Receiver<()>, node_permit: impl Send) {
+    let has_timed_out = tokio::time::timeout(PERMIT_TIMEOUT, &mut guard_dropped).await.is_err();
+    drop(node_permit);
+    if has_timed_out {
+        let _ = guard_dropped.await;
     }
 }
 

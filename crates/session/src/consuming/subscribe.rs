@@ -100,7 +100,10 @@ impl Consuming {
             local => local,
         };
         let window = if prefetch > 0 { prefetch } else { shared_prefetch };
-        let open_stream = || StreamReader::open(cx, local, &mut spec, window, &record).map(Box::new);
+        let open_stream = || {
+            let permits = self.stream_reads.get_or_insert_default();
+            StreamReader::open(cx, local, &mut spec, window, &record, Arc::clone(permits)).map(Box::new)
+        };
         let stream = (record.kind == QueueKind::Stream).then(open_stream).transpose()?;
         // As on RabbitMQ, a quorum queue ignores `exclusive`. It has single active consumers instead.
         let (no_ack, exclusive) = (spec.no_ack, spec.exclusive && record.kind == QueueKind::Classic);

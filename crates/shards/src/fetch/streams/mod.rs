@@ -15,7 +15,7 @@ use queue::QueueId;
 use rustc_hash::FxHashMap;
 use storage::varint;
 use stream::{FilterSpec, Status};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use topology::{QueueRecord, ShardId};
@@ -91,24 +91,27 @@ pub async fn look_up_in_stream(context: &ShardContext, record: &QueueRecord, loo
     }
 }
 
-/// Reads about 256 KiB of a stream. It tries until a replica responds. The permit limits the memory of a node's reads.
-pub async fn fetch_stream_chunks(
-    context: &ShardContext,
+/// Reads about 256 KiB of a stream. It tries until a replica responds. The two permits limit the memory of the connection's and the
+/// node's reads. Neither is held between attempts.
+pub async fn fetch_stream_chunks<'a>(
+    context: &'a ShardContext,
     shard: ShardId,
     stream: QueueId,
     offset: u64,
     filter: Option<FilterSpec>,
-) -> (FetchedChunks, impl Send + use<'_>) {
+    connection_permits: &'a Semaphore,
+) -> (FetchedChunks, impl Send + use<'a>, impl Send + use<'a>) {
     let request = Request::Read { stream, offset, filter };
     // A replica that is behind would make the consumer read again at once.
     let known_end = context.remote_streams.ends.lock().get(&stream).map_or(0, |end| *end.borrow());
     let decode = |input: &[u8]| FetchedChunks::decode(input).filter(|read| read.end > offset || known_end <= offset);
     loop {
-        let permit = context.remote_streams.read_permits.acquire().await;
+        let connection_permit = connection_permits.acquire().await;
+        let node_permit = context.remote_streams.read_permits.acquire().await;
         if let Some(read) = ask_replicas(context, shard, request.clone(), decode).await {
-            return (read, permit);
+            return (read, connection_permit, node_permit);
         }
-        drop(permit);
+        drop((connection_permit, node_permit));
         sleep(RETRY_INTERVAL).await;
     }
 }
