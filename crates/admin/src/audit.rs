@@ -22,7 +22,7 @@ pub(crate) fn failed(record: Record, exception: &Exception) {
 pub(crate) fn of_change(actor: &Actor, node: &Node, Change { vhost, op }: &Change) -> Option<Record> {
     let record = |action, name: &str| actor.record(action, vhost, name);
     let op = match op {
-        Op::Admin(op) => &**op,
+        Op::Admin(op) => op.unconditional(),
         Op::DeleteExchange { name, .. } => return Some(record("exchange.delete", name)),
         _ => return None,
     };
@@ -59,7 +59,7 @@ pub(crate) fn of_change(actor: &Actor, node: &Node, Change { vhost, op }: &Chang
         }
         AdminOp::SetParameter { component, name, value } => of_parameter(actor, vhost, component, name, Some(value))?,
         AdminOp::ClearParameter { component, name } => of_parameter(actor, vhost, component, name, None)?,
-        AdminOp::FormerRoute { .. } => return None,
+        AdminOp::FormerRoute { .. } | AdminOp::Conditional { .. } => return None,
         AdminOp::SetQueuePaused { name, is_paused } => {
             record(if *is_paused { "queue.pause" } else { "queue.resume" }, name)
         }

@@ -158,6 +158,9 @@ impl From<Exception> for AdminError {
     }
 }
 
+/// How often a change is derived from a record that other requests keep changing. One of them succeeds in each attempt.
+const MAX_MODIFY_ATTEMPTS: usize = 100;
+
 /// A client for administration.
 #[derive(Debug)]
 pub struct Admin {
@@ -210,6 +213,28 @@ impl Admin {
     /// Has a change of the directory written and applied.
     async fn change(&mut self, vhost: &str, op: AdminOp) -> Result<Applied, AdminError> {
         Ok(self.link.change(Change { vhost: vhost.into(), op: op.into() }).await?)
+    }
+
+    /// Changes the record of `user`, or else of the virtual host. `build` derives the change from the current record, and is called again
+    /// if another change has modified that record meanwhile. It returns `None` if nothing is to be changed.
+    async fn modify(
+        &mut self,
+        vhost: &str,
+        user: Option<&str>,
+        build: impl Fn(&Self) -> Result<Option<AdminOp>, AdminError>,
+    ) -> Result<Applied, AdminError> {
+        for _ in 0..MAX_MODIFY_ATTEMPTS {
+            let expected = metadata::admin::record(self.node.directory(), vhost, user).map(Box::new);
+            let Some(mut op) = build(self)? else { return Ok(Applied::Unchanged) };
+            if self.node.peers().all_support(inboxes::FeatureLevel::CONDITIONAL_CHANGES) {
+                op = AdminOp::Conditional { expected, op: Box::new(op) };
+            }
+            match self.link.change(Change { vhost: vhost.into(), op: op.into() }).await {
+                Err(exception) if exception.code == metadata::admin::CONFLICT => {}
+                result => return Ok(result?),
+            }
+        }
+        Err(AdminError::Unavailable("other requests keep changing the same record; try again".to_owned()))
     }
 
     fn check_vhost(&self, vhost: &str) -> Result<(), AdminError> {

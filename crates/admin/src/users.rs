@@ -24,10 +24,11 @@ impl Admin {
     /// # Errors
     /// It is there already; a name or hash that cannot be.
     pub async fn add_user(&mut self, name: &str, password: Password<'_>, tags: Vec<Tag>) -> Result<(), AdminError> {
-        if self.node.access().user(name).is_some() {
-            return Err(AdminError::AlreadyExists(format!("User \"{name}\" already exists")));
-        }
-        self.put_user(name, password, tags).await
+        let create = |admin: &Self| match admin.has_user(name) {
+            true => Err(AdminError::AlreadyExists(format!("User \"{name}\" already exists"))),
+            false => put_user(name, admin.hash(password)?, tags.clone()).map(Some),
+        };
+        self.modify("", Some(name), create).await.map(drop)
     }
 
     /// Makes a user, or replaces its password and tags.
@@ -57,8 +58,9 @@ impl Admin {
     /// It is not there.
     pub async fn change_password(&mut self, name: &str, password: Password<'_>) -> Result<(), AdminError> {
         let hash = self.hash(password)?;
-        let tags = self.existing(name, |user| user.tags().to_vec())?;
-        self.change("", put_user(name, hash, tags)?).await.map(|_| ())
+        let change =
+            |admin: &Self| put_user(name, hash.clone(), admin.existing(name, |user| user.tags().to_vec())?).map(Some);
+        self.modify("", Some(name), change).await.map(drop)
     }
 
     /// Gives a user other tags.
@@ -66,8 +68,10 @@ impl Admin {
     /// # Errors
     /// It is not there.
     pub async fn set_user_tags(&mut self, name: &str, tags: Vec<Tag>) -> Result<(), AdminError> {
-        let hash = self.existing(name, |user| user.password().cloned())?;
-        self.change("", put_user(name, hash, tags)?).await.map(|_| ())
+        let change = |admin: &Self| {
+            put_user(name, admin.existing(name, |user| user.password().cloned())?, tags.clone()).map(Some)
+        };
+        self.modify("", Some(name), change).await.map(drop)
     }
 
     /// The hash of a password, if the operator's rules allow it.

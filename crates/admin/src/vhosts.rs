@@ -37,7 +37,10 @@ impl Admin {
         }
         // A virtual host must not be created without its default limits.
         self.vhost_defaults(name)?;
-        self.change(name, AdminOp::PutVhost(info)).await?;
+        let create = |admin: &Self| Ok((!admin.has_vhost(name)).then(|| AdminOp::PutVhost(info.clone())));
+        if self.modify(name, None, create).await? == Applied::Unchanged {
+            return Ok(());
+        }
         let (component, value) = (VHOST_MAKER.into(), Value::from(self.link.user()).to_string().into());
         self.change(name, AdminOp::SetParameter { component, name: "user".into(), value }).await?;
         if !self.node.settings().vhost_defaults.policies.is_empty() {
@@ -81,14 +84,21 @@ impl Admin {
         Ok(changes)
     }
 
-    /// Gives a virtual host other information.
+    /// Replaces the information of a virtual host by the result of `update`, which receives the current one.
     ///
     /// # Errors
     /// It is not there; information that cannot be.
-    pub async fn update_vhost(&mut self, name: &str, info: VhostInfo) -> Result<(), AdminError> {
-        check(name, &info)?;
-        self.check_vhost(name)?;
-        self.change(name, AdminOp::PutVhost(info)).await.map(|_| ())
+    pub async fn update_vhost(
+        &mut self,
+        name: &str,
+        update: impl Fn(VhostInfo) -> VhostInfo,
+    ) -> Result<(), AdminError> {
+        let change = |admin: &Self| {
+            let info = update(admin.vhost_info(name)?);
+            check(name, &info)?;
+            Ok(Some(AdminOp::PutVhost(info)))
+        };
+        self.modify(name, None, change).await.map(drop)
     }
 
     /// What is known of a virtual host.
@@ -105,11 +115,13 @@ impl Admin {
     /// # Errors
     /// It is not there, or protected.
     pub async fn delete_vhost(&mut self, name: &str) -> Result<(), AdminError> {
-        if self.vhost_info(name)?.protected {
-            let text = format!("Cannot delete virtual host '{name}': it is protected from deletion");
-            return Err(AdminError::Refused(text));
-        }
-        match self.change(name, AdminOp::DeleteVhost).await? {
+        let delete = |admin: &Self| match admin.vhost_info(name)?.protected {
+            true => {
+                Err(AdminError::Refused(format!("Cannot delete virtual host '{name}': it is protected from deletion")))
+            }
+            false => Ok(Some(AdminOp::DeleteVhost)),
+        };
+        match self.modify(name, None, delete).await? {
             Applied::Changed => Ok(()),
             Applied::Unchanged => Err(AdminError::NoSuchVhost(name.to_owned())),
         }

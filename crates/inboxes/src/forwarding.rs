@@ -42,6 +42,8 @@ pub enum Request {
         holdings: Vec<Holding>,
         /// The credit of those consumers that have a link or a channel limit. Empty for a leader that does not enforce credit.
         credits: Vec<(ConsumerId, u32)>,
+        /// The connections whose delivery window is full. The leader counts a whole window as outstanding for each of them.
+        full_windows: Vec<u64>,
     },
     /// A consumer accepts this many deliveries in the session, counted from its first credit. The count wraps around.
     Credit { consumer: ConsumerId, limit: u32 },

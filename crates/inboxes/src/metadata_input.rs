@@ -44,8 +44,9 @@ pub enum MetadataInput {
     AwaitPropagation(ReplyTo),
     /// An event of the metadata's Raft group.
     Group(cluster::Event),
-    /// The numbered changes that another node forwards to the leader.
-    Forwarded(bytes::Bytes),
+    /// The numbered changes that another node forwards to the leader. If they depend on a user or a virtual host, the number is the
+    /// last metadata index that the sender had applied.
+    Forwarded(bytes::Bytes, Option<u64>),
     /// An inter-node connection has opened.
     Link(cluster::MemberId),
     /// A read barrier: responds when this node has applied all changes that completed before it.

@@ -18,6 +18,20 @@ use crate::limits::{UserLimits, VhostLimits};
 use crate::vhost::Vhost;
 use crate::vhost_defaults::LIMITS;
 
+/// The code of the error for an [`AdminOp::Conditional`] whose condition does not hold.
+pub const CONFLICT: ReplyCode = ReplyCode::ResourceLocked;
+
+/// The change that would create this user as it is now, or the virtual host if `user` is `None`. Returns `None` if it does not exist.
+#[must_use]
+pub fn record(directory: &Directory, vhost: &str, user: Option<&str>) -> Option<AdminOp> {
+    let Some(name) = user else {
+        return Some(AdminOp::PutVhost(directory.vhost(vhost)?.info().as_deref().cloned().unwrap_or_default()));
+    };
+    let access = directory.access();
+    let user = access.user(name)?;
+    Some(AdminOp::PutUser { name: name.into(), password: user.password().cloned(), tags: user.tags().to_vec() })
+}
+
 /// What is to be done because of a change.
 #[derive(Debug, Default)]
 pub struct SideEffects {
@@ -55,6 +69,13 @@ impl std::fmt::Display for Gone {
 pub fn apply(directory: &Directory, vhost: &str, op: &AdminOp) -> Result<(Applied, SideEffects), Exception> {
     let mut side_effects = SideEffects::default();
     let changed = match op {
+        AdminOp::Conditional { expected, op } => {
+            let user = if let AdminOp::PutUser { name, .. } = &**op { Some(&**name) } else { None };
+            if record(directory, vhost, user).as_ref() != expected.as_deref() {
+                return Err(Exception::new(CONFLICT, "another change has modified the same record", MethodId::NONE));
+            }
+            return apply(directory, vhost, op);
+        }
         AdminOp::PutVhost(info) => directory.put_vhost(vhost, Some(info.clone())),
         AdminOp::DeleteVhost => match directory.remove_vhost(vhost) {
             Some(found) => {

@@ -18,6 +18,7 @@
 //! | 26 | pause or resume queue | name, flags (1 paused) |
 //! | 27 | update queue | name, arguments, previous arguments |
 //! | 29 | former dead letter route | queue, flags (1 at least once, 2 has a routing key), exchange, routing key if it has one |
+//! | 31 | conditional change | the expected record as kind and fields, or 0; the change as kind and fields |
 //!
 //! Texts have four bytes of length in front; tags are four bytes of number, then texts.
 
@@ -150,13 +151,27 @@ pub enum AdminOp {
         /// The route.
         route: DeadLetterRoute,
     },
+    /// A change that takes effect only if its user or virtual host is as the requester has read it. It requires
+    /// `FeatureLevel::CONDITIONAL_CHANGES`.
+    Conditional {
+        /// The [record](crate::admin::record) that the requester has read. `None` if there was none.
+        expected: Option<Box<Self>>,
+        /// [`Self::PutUser`], [`Self::PutVhost`] or [`Self::DeleteVhost`].
+        op: Box<Self>,
+    },
 }
 
 impl AdminOp {
+    /// The change without its condition.
+    #[must_use]
+    pub fn unconditional(&self) -> &Self {
+        if let Self::Conditional { op, .. } = self { op } else { self }
+    }
+
     /// Whether it only takes away.
     pub(crate) fn is_removal(&self) -> bool {
         matches!(
-            self,
+            self.unconditional(),
             Self::DeleteVhost
                 | Self::DeleteUser { .. }
                 | Self::ClearPermissions { .. }
@@ -182,6 +197,7 @@ impl AdminOp {
                 Self::SetQueuePaused { .. } => 10,
                 Self::UpdateQueue { .. } => 11,
                 Self::FormerRoute { .. } => 13,
+                Self::Conditional { .. } => 15,
             }
     }
 
@@ -227,6 +243,12 @@ impl AdminOp {
                 let has_key = flag(routing_key.is_some(), HAS_ROUTING_KEY);
                 out.extend_from_slice(&[flag(*is_at_least_once, AT_LEAST_ONCE) | has_key]);
                 std::iter::once(exchange).chain(routing_key).for_each(|text| put_text(text, out));
+            }
+            Self::Conditional { expected, op } => {
+                for part in [expected.as_ref(), Some(op)] {
+                    out.extend_from_slice(&[part.map_or(0, |part| part.kind())]);
+                    part.into_iter().for_each(|part| part.encode(out));
+                }
             }
         }
     }
@@ -289,8 +311,21 @@ impl AdminOp {
                 let is_at_least_once = flags & AT_LEAST_ONCE != 0;
                 Self::FormerRoute { name, route: DeadLetterRoute { exchange, routing_key, is_at_least_once } }
             }
+            15 => {
+                let expected = Self::decode_part(input)?;
+                Self::Conditional { expected, op: Self::decode_part(input)?.ok_or(OpError::Length)? }
+            }
             _ => return Err(OpError::Unknown { what: "change type", value: kind }),
         })
+    }
+
+    /// Reads a part of [`Self::Conditional`]. Only the first three kinds can occur, so conditions do not nest.
+    fn decode_part(input: &mut Input<'_>) -> Result<Option<Box<Self>>, OpError> {
+        match input.u8()? {
+            0 => Ok(None),
+            kind if (FIRST_KIND..FIRST_KIND + 3).contains(&kind) => Ok(Some(Box::new(Self::decode(kind, input)?))),
+            value => Err(OpError::Unknown { what: "conditional change type", value }),
+        }
     }
 }
 
@@ -370,6 +405,10 @@ pub(crate) mod tests {
                 }
             ),
             Just(AdminOp::DeleteVhost),
+            proptest::option::of(text()).prop_map(|name| AdminOp::Conditional {
+                expected: name.map(|name| Box::new(AdminOp::PutUser { name, password: None, tags: Vec::new() })),
+                op: Box::new(AdminOp::DeleteVhost),
+            }),
             (text(), password(), list()).prop_map(|(name, password, tags)| AdminOp::PutUser {
                 name,
                 password,

@@ -26,18 +26,19 @@ impl Before {
     /// Looks at what a change of the directory is about. `None`: it is another change, or nobody wants to hear of it.
     pub fn of(directory: &Directory, change: &Change) -> Option<Self> {
         let Op::Admin(op) = &change.op else { return None };
-        let is_hidden = matches!(&**op, AdminOp::SetParameter { component, .. } if **component == *VHOST_MAKER);
+        let op = op.unconditional();
+        let is_hidden = matches!(op, AdminOp::SetParameter { component, .. } if **component == *VHOST_MAKER);
         if is_hidden || !directory.events().are_wanted() {
             return None;
         }
         let access = directory.access();
-        let user = match &**op {
+        let user = match op {
             AdminOp::PutUser { name, .. } => {
                 access.user(name).map(|user| (user.password().cloned(), user.tags().to_vec()))
             }
             _ => None,
         };
-        let users = match **op {
+        let users = match op {
             AdminOp::DeleteVhost => {
                 let of_vhost = access.all_permissions().filter(|(_, vhost, _)| *vhost == &*change.vhost);
                 of_vhost.map(|(user, ..)| user.to_owned()).collect()
@@ -46,7 +47,7 @@ impl Before {
         };
         drop(access);
         let has_vhost = directory.vhost(&change.vhost).is_some();
-        Some(Self { vhost: change.vhost.clone(), op: AdminOp::clone(op), user, has_vhost, users })
+        Some(Self { vhost: change.vhost.clone(), op: op.clone(), user, has_vhost, users })
     }
 
     /// Tells that the change was made, as a user wanted it.
@@ -84,7 +85,7 @@ impl Before {
                     tell("user.tags.set", json!({"name": name, "tags": tags}));
                 }
             }
-            AdminOp::FormerRoute { .. } => {}
+            AdminOp::FormerRoute { .. } | AdminOp::Conditional { .. } => {}
             AdminOp::SetQueuePaused { name, is_paused } => {
                 tell(
                     if *is_paused { "queue.paused" } else { "queue.resumed" },

@@ -136,6 +136,8 @@ pub(crate) struct ReplicatedMetadata {
     applied_early: Index,
     /// Changes may be missing before others of the same run, in damage that was accepted.
     has_gaps: bool,
+    /// No later entry has deleted a user or a virtual host. A snapshot counts as such an entry.
+    last_deletion: Index,
 }
 
 /// The state on its way from or to another node.
@@ -198,6 +200,7 @@ impl ReplicatedMetadata {
             placement: PlacementState::default(),
             applied_early: Index(0),
             has_gaps: false,
+            last_deletion: saved,
             has_unpublished_removal: false,
         }
     }
@@ -235,14 +238,16 @@ impl ReplicatedMetadata {
                 self.answers.add(self.state.applied, Some(reply_to), Ok(Applied::Unchanged));
             }
             // It was elected, and will lead in a moment.
-            MetadataInput::Forwarded(_) | MetadataInput::Progress(..) if !self.leads && self.leader.is_none() => {
+            MetadataInput::Forwarded(..) | MetadataInput::Progress(..) if !self.leads && self.leader.is_none() => {
                 if self.early.len() < MAX_EARLY {
                     self.early.push(input);
                 }
             }
+            // The sender repeats the changes that are still valid when it has applied the deletion.
+            MetadataInput::Forwarded(_, Some(applied)) if applied < self.last_deletion.0 => {}
             // A message can contain a group of changes, so it is not split.
-            MetadataInput::Forwarded(items) if self.leads => self.gathered.push(decodable(&items).concat().into()),
-            MetadataInput::Forwarded(_) => {}
+            MetadataInput::Forwarded(items, _) if self.leads => self.gathered.push(decodable(&items).concat().into()),
+            MetadataInput::Forwarded(..) => {}
             MetadataInput::IncarnationEnded => self.look_at = Instant::now(),
             MetadataInput::Link(member) => {
                 self.compaction.tell_again();
@@ -294,7 +299,7 @@ impl ReplicatedMetadata {
             for (position, item) in (1..).zip(&gathered) {
                 changes.extend_from_slice(item);
                 if changes.len() > ENTRY_BYTES || position == gathered.len() {
-                    self.peers.send(leader, &NodeMessage::Changes(std::mem::take(&mut changes).into()));
+                    self.forward(leader, std::mem::take(&mut changes).into());
                 }
             }
         }
@@ -512,15 +517,20 @@ impl ReplicatedMetadata {
     fn apply(&mut self, change: &Change, id: QueueId, cause: Cause<'_>) -> Result<Applied, Exception> {
         match &change.op {
             Op::Admin(op) => {
+                // The record that a condition expects can be among the lost changes.
+                let op = if self.has_gaps { op.unconditional() } else { op };
                 let (applied, side_effects) = admin::apply(self.shards.directory(), &change.vhost, op)?;
                 if let AdminOp::SetParameter { component, name, .. } | AdminOp::ClearParameter { component, name, .. } =
-                    &**op
+                    op
                 {
                     self.placement.is_stale |=
                         **component == *metadata::PLACEMENT || name.starts_with(metadata::FORMER_CLUSTER_PREFIX);
                 }
                 let gone = side_effects.gone.clone();
                 self.apply_side_effects(side_effects);
+                if let Some(gone) = &gone {
+                    self.withdraw_after_deletion(Index(metadata::index_of(id)), Some(gone));
+                }
                 if let Some(admin::Gone::User(user)) = gone {
                     self.delete_mqtt_sessions_of(&user, cause);
                 }

@@ -175,6 +175,11 @@ impl Client {
     /// Repeats a request until the session carries it out or refuses it.
     async fn request<T>(&mut self, mut request: impl FnMut(&mut Session) -> Result<T>) -> Result<T, Refusal> {
         loop {
+            // A change names its virtual host, and the name can belong to a later one.
+            if self.session.vhost().is_ended() {
+                let text = format!("vhost '{}' is deleted", self.session.vhost().name());
+                return Err(Refusal::new(ReplyCode::NotFound, text, MethodId::NONE));
+            }
             self.session.set_now(Instant::now());
             self.session.begin_input();
             let result = match request(&mut self.session) {

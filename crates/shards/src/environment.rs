@@ -55,6 +55,10 @@ impl Transport for NodeEnvironment<'_> {
         self.context.peers().peer_supports(leader, FeatureLevel::SESSION_TERMS)
     }
 
+    fn accepts_full_windows(&self, leader: MemberId) -> bool {
+        self.context.peers().peer_supports(leader, FeatureLevel::FULL_WINDOWS)
+    }
+
     fn send(&self, leader: MemberId, session: u64, request: Request) {
         let shard = self.context.address(self.slot);
         self.context.peers().send(leader, &NodeMessage::ToLeader { shard, session, request });

@@ -104,6 +104,10 @@ impl Transport for &FakeNode {
         true
     }
 
+    fn accepts_full_windows(&self, _: MemberId) -> bool {
+        true
+    }
+
     fn enforces_credit(&self, _: MemberId) -> bool {
         true
     }

@@ -296,7 +296,12 @@ async fn keep_running(host: &Arc<dyn Host>, key: &Key, job: &Job, status: &Statu
             Ok(Outcome::Finished) => {
                 tracing::info!(shovel = key.name, vhost = key.vhost, "shovel transfer is completed");
                 if let Some(vhost) = &key.vhost {
-                    host.delete(vhost, &key.name).await;
+                    // A stop ends the retries, because the name can then belong to another shovel.
+                    tokio::select! {
+                        biased;
+                        () = host.delete(vhost, &key.name) => {}
+                        () = stopped(stop) => {}
+                    }
                 }
                 return;
             }

@@ -400,6 +400,10 @@ impl Connection {
 
     /// A client with the user's permissions, for creating and deleting queues and exchanges.
     pub(crate) fn declarer(&self) -> Result<Client, Code> {
+        // The name can belong to a later virtual host.
+        if self.vhost().is_ended() {
+            return Err(Code::InternalError);
+        }
         Client::open(&self.node, self.user(), self.vhost().name(), self.session.peer().ip()).ok_or(Code::InternalError)
     }
 

@@ -72,6 +72,30 @@ fn forwarded_messages_beyond_their_budget_wait_on_disk() {
 }
 
 #[test]
+fn a_stalled_consumer_receives_no_further_window_from_a_new_leader() {
+    const MESSAGES: u64 = 10;
+    let cluster = Cluster::start_with(SMALL_SOCKETS);
+    cluster.is_whole();
+    let node = cluster.node(2);
+    let transfer = |leader: &str| {
+        eventually("the queue moves", || node.ctl(&["transfer_leadership", "jobs", leader]).status.success());
+    };
+    workers::fill(cluster.node(0), "jobs", true, (MESSAGES, BODY_BYTES));
+    transfer("a");
+    let (mut stalled, mut observer) = (Wire::open(node), Wire::open(node));
+    stalled.send(consume("jobs", "worker").with(|m| m.nowait = true));
+    stalled.socket().peek(&mut [0]).expect("a message");
+    for leader in ["b", "a", "b", "a", "b", "a"] {
+        transfer(leader);
+        // One message fills the connection's window, and one the leader's.
+        assert!(u64::from(observer.ready("jobs")) >= MESSAGES - 2);
+    }
+    for tag in 1..=MESSAGES {
+        assert_eq!(stalled.delivery().method.delivery_tag, tag);
+    }
+}
+
+#[test]
 fn a_worker_publishes_while_a_large_forwarded_delivery_waits_for_it() {
     let cluster = Cluster::start();
     cluster.is_whole();

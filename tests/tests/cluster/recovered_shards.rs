@@ -147,6 +147,46 @@ fn a_former_replica_saves_nothing_if_the_recovered_shard_has_its_log() {
 }
 
 #[test]
+fn a_former_replica_saves_a_message_that_was_corrupt_on_the_survivor() {
+    const MARKED: &str = "the marked message";
+    let mut cluster = Cluster::start_many(&vec![format!("{CONFIG}{}", backlog::CONFIG); 5], |_| ());
+    let placed = await_placement(cluster.node(0), "abcde", 3);
+    let voters: Vec<usize> = names(&placed[0]["voters"]).into_iter().map(number_of).collect();
+    let observer = (0..5).find(|node| !voters.contains(node)).expect("two nodes have no replica");
+    publish_to_all(cluster.node(observer), SHARDS, MARKED);
+    // These move the marked messages from the log to segments.
+    (0..4).for_each(|_| publish_to_all(cluster.node(observer), SHARDS, &"x".repeat(200_000)));
+    await_all_data(&cluster, observer, 5);
+    backlog::await_compaction(cluster.node(voters[2]));
+    voters[..2].iter().for_each(|node| cluster.kill(*node));
+    for path in backlog::files(&cluster.node(voters[2]).data_dir().join("segments"), ".segment") {
+        let contents = std::fs::read(&path).expect("the segment is readable");
+        let marks = (0..).zip(contents.windows(MARKED.len())).filter(|(_, bytes)| *bytes == MARKED.as_bytes());
+        marks.for_each(|(offset, _)| backlog::flip(&path, offset));
+    }
+    let succeeds = |command: &[&str]| cluster.node(observer).ctl(command).status.success();
+    eventually("the shard is recovered", || succeeds(&["recover_shard", "0", "--accept-loss"]));
+    let mut running = (0..5).filter(|node| !voters[..2].contains(node)).cycle();
+    eventually("the message is lost", || {
+        running.next().is_some_and(|node| cluster.node(node).log().contains("corrupt on every replica"))
+    });
+
+    cluster.start_missing();
+    let node = cluster.node(voters[0]);
+    eventually("the node has compared its log", || {
+        [DISCARDED, "kept this node's replica"].iter().any(|text| node.log().contains(text))
+    });
+    await_placement(cluster.node(observer), "abcde", 3);
+    let mut client = Wire::open(cluster.node(observer));
+    client.call(queue_declare("found").with(|m| m.durable = true));
+    let [file] = &saved_files(node)[..] else { panic!("the shard has one queue: {:?}", saved_files(node)) };
+    let mut command = Command::new(binary());
+    command.args(["restore", "--queue", "found", "--from"]).arg(file);
+    assert!(command.arg("--data-dir").arg(cluster.node(observer).data_dir()).status().expect("it runs").success());
+    assert_eq!(client.take_text("found").as_deref(), Some(MARKED));
+}
+
+#[test]
 fn a_former_replica_that_repairs_itself_at_startup_keeps_the_messages_that_a_recovery_has_given_up() {
     const BODY_BYTES: usize = 200_000;
     let mut cluster = Cluster::start_many(&vec![format!("{CONFIG}message_log.file_size = 1MiB\n"); 5], |_| ());

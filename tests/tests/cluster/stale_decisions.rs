@@ -5,16 +5,18 @@ use std::net::TcpStream;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use amq_protocol::protocol::{BasicProperties, basic, channel, confirm, queue};
+use amq_protocol::protocol::{BasicProperties, basic, channel, confirm, exchange, queue};
 use stream_protocol::Code;
 use stream_protocol::request::{Call, Request};
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::http::{WITH_API, base64};
-use warrenmq_tests::methods::{publish, queue_bind, queue_declare, queue_delete, queue_purge, reject, table, text};
+use warrenmq_tests::methods::{
+    exchange_declare, publish, queue_bind, queue_declare, queue_delete, queue_purge, reject, table, text,
+};
 use warrenmq_tests::mqtt::{self, Connect};
 use warrenmq_tests::network::Network;
 use warrenmq_tests::stream::{StreamClient, WITH_STREAMS};
-use warrenmq_tests::{Http, Node, Setup, Wire, With, eventually};
+use warrenmq_tests::{Http, Node, Options, Setup, Wire, With, eventually};
 
 /// How long a reply must not arrive. Shorter than the election timeout.
 const SILENCE: Duration = Duration::from_millis(300);
@@ -64,6 +66,67 @@ fn a_conditional_delete_on_a_partitioned_leader_is_evaluated_again() {
     network.heal();
     cleaner.fails_with(406, "PRECONDITION_FAILED - queue 'orders' in vhost '/' not empty", (50, 40));
     assert_eq!(cleaner.ready("orders"), 10);
+}
+
+#[test]
+fn a_delayed_request_has_no_effect_after_the_deletion_of_its_user_or_virtual_host() {
+    let Some(network) = Network::new(3) else { return };
+    let cluster = Cluster::start_in(&network);
+    let node = cluster.node(0);
+    let succeed = |command: &[&str]| eventually("the command succeeds", || node.ctl(command).status.success());
+    let permit = |vhost, user| succeed(&["set_permissions", "-p", vhost, user, ".*", ".*", ".*"]);
+    succeed(&["add_user", "anna", "guest"]);
+    succeed(&["add_vhost", "v"]);
+    permit("v", "guest");
+    permit("/", "anna");
+    let logins = [("guest", "v"), ("anna", "/"), ("guest", "/")];
+    let mut clients =
+        logins.map(|(user, vhost)| Wire::open_with(cluster.node(2), &Options { user, vhost, ..Options::default() }));
+    // The requests arrive while the node still has its lease.
+    (0..2).for_each(|other| network.cut(2, other));
+    for (client, (user, _)) in clients.iter_mut().zip(logins) {
+        client.send(exchange_declare(&format!("of {user}"), "fanout").with(|m| m.durable = true));
+    }
+    network.isolate(2);
+    succeed(&["delete_user", "anna"]);
+    succeed(&["delete_vhost", "v"]);
+    succeed(&["add_vhost", "v"]);
+    network.heal();
+    clients[2].expect::<exchange::DeclareOk>();
+    // The node's requests are applied in order, and this one is the last.
+    clients[2].call(exchange_declare("last", "fanout").with(|m| m.durable = true));
+    for (user, vhost) in &logins[..2] {
+        let exchanges = node.ctl_ok(&["list_exchanges", "-p", vhost]);
+        assert!(!exchanges.contains(&format!("of {user}")), "{exchanges}");
+    }
+}
+
+#[test]
+fn concurrent_commands_for_one_user_or_virtual_host_do_not_undo_each_other() {
+    let cluster = Cluster::start();
+    let [a, b, _] = cluster.nodes();
+    let together = |first: &[&str], second: &[&str]| {
+        std::thread::scope(|scope| {
+            let first = scope.spawn(|| a.ctl(first).status.success());
+            (b.ctl(second).status.success(), first.join().expect("the command runs"))
+        })
+    };
+    let listed = |command: &[&str], name: &str| {
+        a.ctl_ok(command).lines().find(|line| line.split('\t').next() == Some(name)).map(str::to_owned)
+    };
+    for round in 0..10 {
+        let name = &*format!("name{round}");
+        let (is_second, is_first) = together(&["add_user", name, "old"], &["add_user", name, "old"]);
+        assert_ne!(is_first, is_second);
+        together(&["change_password", name, "new"], &["set_user_tags", name, "monitoring"]);
+        a.ctl_ok(&["authenticate_user", name, "new"]);
+        assert_eq!(listed(&["list_users"], name), Some(format!("{name}\t[monitoring]")));
+        together(&["change_password", name, "newer"], &["delete_user", name]);
+        assert_eq!(listed(&["list_users"], name), None);
+        a.ctl_ok(&["add_vhost", name]);
+        let (is_protected, is_deleted) = together(&["delete_vhost", name], &["enable_vhost_deletion_protection", name]);
+        assert_eq!((is_protected, listed(&["list_vhosts"], name).is_some()), (!is_deleted, !is_deleted));
+    }
 }
 
 #[test]
@@ -292,27 +355,31 @@ fn the_api_of_a_node_with_outdated_metadata_authorizes_no_change() {
 #[test]
 fn a_request_body_that_arrives_after_the_deletion_of_its_user_is_refused() {
     const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-    let node = Node::start_as(Setup::config(WITH_API));
-    let body = r#"{"password":"p","tags":"administrator"}"#;
-    let mut socket = TcpStream::connect(Http::of(&node).address).expect("the API listens");
-    socket.set_read_timeout(Some(RESPONSE_TIMEOUT)).expect("a timeout");
-    let head = format!(
-        "PUT /api/users/intruder HTTP/1.1\r\nhost: x\r\nconnection: close\r\nauthorization: Basic {}\r\n\
-         content-type: application/json\r\nexpect: 100-continue\r\ncontent-length: {}\r\n\r\n",
-        base64("guest:guest"),
-        body.len()
-    );
-    socket.write_all(head.as_bytes()).expect("the header is sent");
-    // The node asks for the body after it has authorized the request.
-    let mut interim = [0; 25];
-    socket.read_exact(&mut interim).expect("an interim response");
-    assert_eq!(&interim, b"HTTP/1.1 100 Continue\r\n\r\n");
-    node.ctl_ok(&["delete_user", "guest"]);
-    socket.write_all(body.as_bytes()).expect("the body is sent");
-    let mut status = [0; 12];
-    socket.read_exact(&mut status).expect("a response");
-    assert_eq!(&status, b"HTTP/1.1 401");
-    assert!(!node.ctl_ok(&["list_users"]).contains("intruder"));
+    let user = r#"{"password":"p","tags":"administrator"}"#;
+    for (kind, framing, body) in [
+        ("users", format!("content-length: {}", user.len()), user),
+        ("vhosts", "transfer-encoding: chunked".to_owned(), "0\r\n\r\n"),
+    ] {
+        let node = Node::start_as(Setup::config(WITH_API));
+        let mut socket = TcpStream::connect(Http::of(&node).address).expect("the API listens");
+        socket.set_read_timeout(Some(RESPONSE_TIMEOUT)).expect("a timeout");
+        let head = format!(
+            "PUT /api/{kind}/intruder HTTP/1.1\r\nhost: x\r\nconnection: close\r\nauthorization: Basic {}\r\n\
+             content-type: application/json\r\nexpect: 100-continue\r\n{framing}\r\n\r\n",
+            base64("guest:guest"),
+        );
+        socket.write_all(head.as_bytes()).expect("the header is sent");
+        // The node asks for the body after it has authorized the request.
+        let mut interim = [0; 25];
+        socket.read_exact(&mut interim).expect("an interim response");
+        assert_eq!(&interim, b"HTTP/1.1 100 Continue\r\n\r\n");
+        node.ctl_ok(&["delete_user", "guest"]);
+        socket.write_all(body.as_bytes()).expect("the body is sent");
+        let mut status = [0; 12];
+        socket.read_exact(&mut status).expect("a response");
+        assert_eq!(&status, b"HTTP/1.1 401", "{kind}");
+        assert!(!node.ctl_ok(&[&format!("list_{kind}")]).contains("intruder"));
+    }
 }
 
 #[test]

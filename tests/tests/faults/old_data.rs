@@ -344,6 +344,17 @@ fn a_recreated_queue_is_read_from_the_log() {
 }
 
 #[test]
+fn conditional_changes_are_read_from_the_log() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let data = directory.path().join("data");
+    unpack("conditional-changes", "alone", &data);
+    let node = Node::start_as(Setup::on(&data));
+    node.ctl_ok(&["authenticate_user", "anna", "new"]);
+    assert!(node.ctl_ok(&["list_users"]).contains("anna\t[monitoring]"));
+    assert_eq!(node.ctl_ok(&["list_vhosts", "-s", "name", "protected_from_deletion"]), "/\tfalse\nkept\ttrue\n");
+}
+
+#[test]
 fn implicit_queue_types_are_read_from_the_snapshot_and_the_log() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let data = directory.path().join("data");

@@ -129,15 +129,14 @@ pub(crate) async fn put(call: &mut Call) -> Outcome {
         Some(Value::String(text)) => text.clone(),
         Some(other) => other.to_string(),
     };
-    let before = call.admin.vhost_info(&name).ok();
     let info = VhostInfo {
         description: description.into(),
         tags: words(&fields)?,
         default_queue_type: kind.filter(|kind| !matches!(*kind, "" | "undefined")).map(Into::into),
-        protected: before.as_ref().is_some_and(|info| info.protected),
+        protected: false,
     };
-    if before.is_some() {
-        call.admin.update_vhost(&name, info).await?;
+    if call.admin.has_vhost(&name) {
+        call.admin.update_vhost(&name, |before| VhostInfo { protected: before.protected, ..info.clone() }).await?;
         if let Some(is_traced) = is_traced {
             call.admin.trace(&name, is_traced).await?;
         }
@@ -187,11 +186,11 @@ pub(crate) async fn delete(call: &mut Call) -> Outcome {
 
 async fn protect(call: &mut Call, is_protected: bool) -> Outcome {
     let name = call.part("vhost").to_owned();
-    let Ok(info) = call.admin.vhost_info(&name) else {
+    if !call.admin.has_vhost(&name) {
         let text = format!("Cannot enable deletion protection of virtual host '{name}' because it does not exist");
         return Err(if is_protected { Failure::missing(text) } else { Failure::not_found() });
-    };
-    call.admin.update_vhost(&name, VhostInfo { protected: is_protected, ..info }).await?;
+    }
+    call.admin.update_vhost(&name, |info| VhostInfo { protected: is_protected, ..info }).await?;
     Ok(Answer::Done)
 }
 

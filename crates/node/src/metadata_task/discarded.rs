@@ -114,7 +114,7 @@ impl Additions {
             Op::UnbindQueue(binding) => self.set_binding(vhost, "queue", binding, false),
             Op::BindExchange(binding) => self.set_binding(vhost, "exchange", binding, true),
             Op::UnbindExchange(binding) => self.set_binding(vhost, "exchange", binding, false),
-            Op::Admin(op) => self.apply_admin(vhost, op),
+            Op::Admin(op) => self.apply_admin(vhost, op.unconditional()),
             Op::Cluster(op) => {
                 if let ClusterOp::Mqtt(op) = &**op
                     && let Some(change) = op.fenced_change()
@@ -197,7 +197,7 @@ impl Additions {
                 self.set_parameter(vhost, component, name, serde_json::from_str(value).ok());
             }
             AdminOp::ClearParameter { component, name } => self.set_parameter(vhost, component, name, None),
-            AdminOp::FormerRoute { .. } => {}
+            AdminOp::FormerRoute { .. } | AdminOp::Conditional { .. } => {}
             AdminOp::SetQueuePaused { name, is_paused } => {
                 self.set_queue_field(vhost, name, PAUSED, (*is_paused).into())
             }

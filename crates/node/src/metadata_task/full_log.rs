@@ -8,7 +8,7 @@ use inboxes::ReplyTo;
 use metadata::{Change, EncodedChange};
 
 use super::ReplicatedMetadata;
-use super::pending::withdrawn;
+use super::pending::{is_from_user, withdrawn};
 use crate::change_allowance::ChangeKind;
 
 impl ReplicatedMetadata {
@@ -29,9 +29,8 @@ impl ReplicatedMetadata {
     /// Counts a change against its allowance. Returns its kind if that allowance is used up.
     fn exhausted_allowance(&self, change: &Change, reply_to: &ReplyTo) -> Option<ChangeKind> {
         // The node's own changes are exempt. It could not start without those of `load_definitions`.
-        let is_from_user = reply_to.handle.info.get().is_some() || reply_to.handle.acts_for.get().is_some();
         let size = || EncodedChange::new(change).map_or(0, |encoded| encoded.bytes().len());
-        ChangeKind::of(&change.op).filter(|kind| is_from_user && !self.allowance.admit(*kind, size))
+        ChangeKind::of(&change.op).filter(|kind| is_from_user(reply_to) && !self.allowance.admit(*kind, size))
     }
 
     /// Withdraws the blocked changes of disconnected clients, and proposes the others if no log is full.

@@ -2,13 +2,21 @@
 //!
 //! A change is sent again until it is applied, but only while it is still wanted. One that is no longer wanted is *withdrawn*: an empty
 //! change takes its number. A copy that a leader has already logged can still take effect.
+//!
+//! A change names its virtual host only by name, and was authorized when it was requested. It is therefore withdrawn when its user or
+//! its virtual host is deleted. The leader ignores the changes that a node has sent before it applied such a deletion.
 
 use std::sync::atomic::Ordering;
 
 use amqp::{Exception, MethodId, ReplyCode};
 use bytes::Bytes;
-use inboxes::ReplyTo;
-use metadata::{Change, ClusterOp, EncodedChange};
+use cluster::MemberId;
+use inboxes::{FeatureLevel, ReplyTo};
+use metadata::admin::Gone;
+use metadata::{Change, ClusterOp, EncodedChange, Op};
+use replication::NodeMessage;
+use storage::Index;
+use tokio::time::Instant;
 
 use super::ReplicatedMetadata;
 use super::items::{item, of_nobody, placeholder};
@@ -32,6 +40,8 @@ pub(super) struct Kept {
     pub(super) item: Bytes,
     pub(super) reply_to: Option<ReplyTo>,
     pub(super) validity: Validity,
+    /// The virtual host of a user's request, which can be empty. `None` for a barrier, a membership change and an internal change.
+    vhost: Option<Box<str>>,
     /// It belongs to the group of the previous change.
     continues_group: bool,
 }
@@ -84,6 +94,7 @@ impl ReplicatedMetadata {
     }
 
     fn keep_as(&mut self, change: &Change, reply_to: Option<ReplyTo>, validity: Validity) {
+        let vhost = reply_to.as_ref().filter(|it| is_revocable(change, it)).map(|_| change.vhost.clone());
         let change = match EncodedChange::new(change) {
             Ok(change) => change,
             Err(error) => {
@@ -96,13 +107,47 @@ impl ReplicatedMetadata {
         };
         let item = item(self.peers.incarnation(), self.next, &change);
         self.gathered.push(item.clone());
-        self.kept.push_back(Kept { number: self.next, item, reply_to, validity, continues_group: false });
+        self.kept.push_back(Kept { number: self.next, item, reply_to, validity, vhost, continues_group: false });
         self.next += 1;
     }
 
     /// Withdraws what this node concluded as the leader.
     pub(super) fn withdraw_conclusions(&mut self) {
         self.withdraw(|kept| kept.validity == Validity::Term);
+    }
+
+    /// Withdraws the requests of a user or a virtual host that the entry at `index` has deleted. A snapshot can have deleted any of them.
+    pub(super) fn withdraw_after_deletion(&mut self, index: Index, gone: Option<&Gone>) {
+        self.last_deletion = index;
+        let is_affected = |vhost: &str, reply_to: &ReplyTo| match gone {
+            Some(Gone::Vhost(name)) => *vhost == **name,
+            Some(Gone::User(name)) => *reply_to.handle.user() == **name,
+            None => is_from_user(reply_to),
+        };
+        self.withdraw(|kept| {
+            kept.vhost.as_ref().zip(kept.reply_to.as_ref()).is_some_and(|(vhost, it)| is_affected(vhost, it))
+        });
+        let is_obsolete =
+            |group: &mut Vec<(Change, ReplyTo)>| group.iter().any(|(change, it)| is_affected(&change.vhost, it));
+        for (_, reply_to) in self.blocked.extract_if(.., is_obsolete).flatten() {
+            reply_to.answer(Err(withdrawn()));
+        }
+        if !self.leads && !self.kept.is_empty() {
+            // The leader may have ignored the other changes.
+            self.gathered.clear();
+            self.send_again_at = Some(Instant::now());
+        }
+    }
+
+    /// Sends changes to the leader.
+    pub(super) fn forward(&self, leader: MemberId, changes: Bytes) {
+        let is_fenced = self.kept.iter().any(|kept| kept.vhost.is_some() && kept.validity != Validity::Withdrawn)
+            && self.peers.peer_supports(leader, FeatureLevel::FENCED_CHANGES);
+        let message = match is_fenced {
+            true => NodeMessage::FencedChanges { applied: self.state.applied.0, changes },
+            false => NodeMessage::Changes(changes),
+        };
+        self.peers.send(leader, &message);
     }
 
     /// Sends the changes again that are still wanted.
@@ -120,11 +165,21 @@ impl ReplicatedMetadata {
     }
 }
 
+/// Whether a deletion of a user or a virtual host can make a request obsolete.
+fn is_revocable(change: &Change, reply_to: &ReplyTo) -> bool {
+    !change.vhost.is_empty() || matches!(change.op, Op::Admin(_)) && is_from_user(reply_to)
+}
+
+/// Whether a client or an operator has made a request. The node makes its own, for example for `load_definitions`.
+pub(super) fn is_from_user(reply_to: &ReplyTo) -> bool {
+    reply_to.handle.info.get().is_some() || reply_to.handle.acts_for.get().is_some()
+}
+
 /// The answer to a change that was withdrawn.
 pub(super) fn withdrawn() -> Exception {
     Exception::new(
         ReplyCode::ResourceError,
-        "the request was withdrawn because its client disconnected",
+        "the request was withdrawn because its client disconnected, or its user or vhost may have been deleted",
         MethodId::NONE,
     )
 }

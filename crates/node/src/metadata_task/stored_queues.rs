@@ -20,6 +20,8 @@ pub(crate) struct StoredQueues {
     pub(crate) shards: BTreeMap<(Box<str>, Box<str>), ShardId>,
     /// The keys of `shards`, by the ID of their declaration.
     names: BTreeMap<QueueId, (Box<str>, Box<str>)>,
+    /// The record of each virtual host, for the conditions of later changes.
+    vhosts: BTreeMap<Box<str>, AdminOp>,
     pub(crate) placement: StoredPlacement,
 }
 
@@ -60,8 +62,15 @@ impl StoredQueues {
             }
         }
         if let Op::Admin(op) = &change.op {
-            match &**op {
-                AdminOp::DeleteVhost => self.shards.retain(|(vhost, _), _| **vhost != *change.vhost),
+            let record = self.vhosts.get(&change.vhost);
+            let is_skipped = matches!(&**op, AdminOp::Conditional { expected, .. } if expected.as_deref() != record);
+            match op.unconditional() {
+                _ if is_skipped => {}
+                put @ AdminOp::PutVhost(_) => _ = self.vhosts.insert(change.vhost.clone(), put.clone()),
+                AdminOp::DeleteVhost => {
+                    self.vhosts.remove(&change.vhost);
+                    self.shards.retain(|(vhost, _), _| **vhost != *change.vhost);
+                }
                 AdminOp::SetParameter { component, name, value } if **component == *PLACEMENT => {
                     self.placement.add(name, &serde_json::from_str(value).unwrap_or_default());
                 }

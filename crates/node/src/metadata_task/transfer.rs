@@ -14,6 +14,7 @@ use storage::Index;
 use tokio::time::Instant;
 
 use super::items::Items;
+use super::pending::Validity;
 use super::state::{decode, encode};
 use super::{INCOMING, NAME, ReplicatedMetadata, Transfers};
 
@@ -108,6 +109,7 @@ impl ReplicatedMetadata {
         self.apply_placement();
         self.compaction.replaced(index);
         self.answer_from_afar(index);
+        self.withdraw_after_deletion(index, None);
         if let Err(error) = in_place(|| shards.store().snapshots().store(NAME, std::slice::from_ref(contents))) {
             tracing::error!(%error, "cannot install the received metadata snapshot on disk; the next start will complete this");
         }
@@ -118,8 +120,8 @@ impl ReplicatedMetadata {
     pub(super) fn answer_from_afar(&mut self, index: Index) {
         let last = self.state.runs.get(&self.peers.incarnation()).copied().unwrap_or(0);
         while let Some(kept) = self.kept.pop_front_if(|kept| kept.number <= last) {
-            let was_a_question =
-                matches!(Items(&kept.item).next(), Some(Ok((.., change))) if change.op == ClusterOp::Nothing.into());
+            let was_a_question = kept.validity != Validity::Withdrawn
+                && matches!(Items(&kept.item).next(), Some(Ok((.., change))) if change.op == ClusterOp::Nothing.into());
             let lost = || {
                 let text = "this node fell too far behind the cluster; the outcome of the request is unknown";
                 Exception::new(amqp::ReplyCode::InternalError, text, amqp::MethodId::NONE)

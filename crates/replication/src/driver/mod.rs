@@ -228,7 +228,10 @@ impl Driver {
             NodeMessage::ToForwarder { shard, session, events } => {
                 send(shard, QueueLocation::RemoteMemory(from.raw()), ShardInput::FromLeader { from, session, events })?;
             }
-            NodeMessage::Changes(changes) => metadata.send(MetadataInput::Forwarded(changes)),
+            NodeMessage::Changes(changes) => metadata.send(MetadataInput::Forwarded(changes, None)),
+            NodeMessage::FencedChanges { applied, changes } => {
+                metadata.send(MetadataInput::Forwarded(changes, Some(applied)))
+            }
             NodeMessage::Progress(progress) => metadata.send(MetadataInput::Progress(from, progress)),
             NodeMessage::ExchangeStateSync(message) => metadata.send(MetadataInput::ExchangeStateSync(from, message)),
             NodeMessage::Formation(state) => membership.announcement_received(node, &state).then_some(())?,

@@ -92,6 +92,8 @@ pub enum NodeMessage {
     ToForwarder { shard: ShardAddress, session: u64, events: Vec<(u64, Event)> },
     /// To the metadata leader: changes in the form of a log entry, numbered within the sender's incarnation.
     Changes(Bytes),
+    /// Changes that the leader must ignore if it has deleted a user or a virtual host after this metadata index.
+    FencedChanges { applied: u64, changes: Bytes },
     /// The sender's state in cluster formation.
     Formation(Bytes),
     /// The sender's incarnation (`run`), resource alarms and feature level, the levels that it knows of other nodes, and the run histories
@@ -194,6 +196,11 @@ impl NodeMessage {
             }
             Self::Changes(changes) => {
                 out.byte(3);
+                out.shared(changes);
+            }
+            Self::FencedChanges { applied, changes } => {
+                out.byte(26);
+                out.number(*applied);
                 out.shared(changes);
             }
             Self::Formation(announcement) => {
@@ -368,6 +375,7 @@ fn read_message(input: &mut Reader<'_>) -> Read<NodeMessage> {
             NodeMessage::ToForwarder { shard, session, events }
         }
         3 => NodeMessage::Changes(input.all()),
+        26 => NodeMessage::FencedChanges { applied: input.number()?, changes: input.all() },
         4 => NodeMessage::Formation(input.all()),
         5 => read_status(input)?,
         6 => NodeMessage::DirectReply { key: input.reply_key()?, message: input.message()? },
@@ -556,7 +564,12 @@ fn put_request(out: &mut Writer, request: &Request) {
             out.consumer(*consumer);
             out.number(u64::from(*limit));
         }
-        Request::Hello { run, term, holdings, credits } => {
+        Request::Hello { run, term, holdings, credits, full_windows } => {
+            if !full_windows.is_empty() {
+                out.byte(8);
+                out.number(full_windows.len() as u64);
+                full_windows.iter().for_each(|connection| out.number(*connection));
+            }
             if let Some(term) = term {
                 out.byte(7);
                 out.number(*term);
@@ -600,7 +613,14 @@ fn put_request(out: &mut Writer, request: &Request) {
 
 fn read_request(input: &mut Reader<'_>) -> Read<Request> {
     Some(match input.byte()? {
-        kind @ (1 | 5 | 7) => {
+        mut kind @ (1 | 5 | 7 | 8) => {
+            let mut full_windows = Vec::new();
+            if kind == 8 {
+                for _ in 0..input.number()? {
+                    full_windows.push(input.number()?);
+                }
+                kind = input.byte().filter(|kind| matches!(kind, 1 | 5 | 7))?;
+            }
             let term = if kind == 7 { Some(input.number()?) } else { None };
             let run = input.number()?;
             let mut credits = Vec::new();
@@ -613,7 +633,7 @@ fn read_request(input: &mut Reader<'_>) -> Read<Request> {
                 let spec = if input.flag()? { Some(read_spec(input)?) } else { None };
                 holdings.push(Holding { queue, consumer, spec, arrival, held: input.intervals()? });
             }
-            Request::Hello { run, term, holdings, credits }
+            Request::Hello { run, term, holdings, credits, full_windows }
         }
         2 => Request::Batch(read_batch(input)?),
         3 => Request::Ended { connection: input.number()? },

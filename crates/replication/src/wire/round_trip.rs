@@ -234,11 +234,12 @@ proptest! {
         (consumer, spec, held) in (consumer(), option::of(spec()), sequences()),
     ) {
         let holdings = vec![Holding { queue: QueueId(first), consumer, spec, arrival: second, held }];
-        let requests = [Request::Hello { run: first, term: flag.then_some(second), holdings, credits: Vec::new() }, Request::Ended { connection: first }, Request::Taken { connection: first, bytes: second }];
+        let requests = [Request::Hello { run: first, term: flag.then_some(second), holdings, credits: Vec::new(), full_windows: vec![first; usize::from(key[4] % 3)] }, Request::Ended { connection: first }, Request::Taken { connection: first, bytes: second }];
         let state = ExchangeState { is_all: flag, keys: vec![(bytes[..].into(), first)], messages: vec![message.clone()], ..ExchangeState::of(&(*name).into()) };
         let level = FeatureLevel::NEGOTIATED;
         let others = [
             NodeMessage::Changes(bytes.clone()),
+            NodeMessage::FencedChanges { applied: first, changes: bytes.clone() },
             NodeMessage::Formation(bytes.clone()),
             NodeMessage::NodeStatus { run: first, alarms: key[0] & 3, level, others: vec![(second, FeatureLevel(key[1]))], histories: vec![(second, RunHistory::default().with_run(first))], has_data: key[2] > 127, free_bytes: (key[3] > 127).then_some(second), is_standby: key[3] > 191, links: cluster::MemberId::from_raw(first).filter(|_| key[3] > 127).into_iter().collect(), room_bytes: (key[3] > 159).then_some(first), may_be_outdated: key[3] > 207 },
             NodeMessage::DirectReply { key, message },

@@ -65,7 +65,8 @@ fn requests() -> Vec<Request> {
     ];
     let batch = Batch { connection: 300, number: 9, urgent: true, ops, buffers: vec![message.into()] };
     let holding = Holding { queue, consumer, spec: Some(spec), arrival: 11, held: sequences };
-    let hello = Request::Hello { run: 12, term: None, holdings: vec![holding], credits: Vec::new() };
+    let hello =
+        Request::Hello { run: 12, term: None, holdings: vec![holding], credits: Vec::new(), full_windows: Vec::new() };
     vec![
         hello,
         Request::Batch(batch),

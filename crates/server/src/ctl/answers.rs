@@ -355,19 +355,14 @@ async fn vhosts(admin: &mut Admin, request: &Request) -> Result<Answer, Refusal>
     };
     match request.command.as_str() {
         "add_vhost" => admin.add_vhost(name()?, described(VhostInfo::default())).await?,
-        "update_vhost_metadata" => {
-            let info = described(admin.vhost_info(name()?)?);
-            admin.update_vhost(name()?, info).await?;
-        }
+        "update_vhost_metadata" => admin.update_vhost(name()?, described).await?,
         "set_vhost_tags" => {
-            let tags = request.tags().iter().map(|tag| tag.as_str().into()).collect();
-            let info = VhostInfo { tags, ..admin.vhost_info(name()?)? };
-            admin.update_vhost(name()?, info).await?;
+            let tags = || request.tags().iter().map(|tag| tag.as_str().into()).collect();
+            admin.update_vhost(name()?, |info| VhostInfo { tags: tags(), ..info }).await?;
         }
         protection @ ("enable_vhost_deletion_protection" | "disable_vhost_deletion_protection") => {
             let protected = protection.starts_with("enable");
-            let info = VhostInfo { protected, ..admin.vhost_info(name()?)? };
-            admin.update_vhost(name()?, info).await?;
+            admin.update_vhost(name()?, |info| VhostInfo { protected, ..info }).await?;
         }
         "delete_vhost" => admin.delete_vhost(name()?).await?,
         "list_vhosts" => {

@@ -292,6 +292,13 @@ impl ShardConnections {
         position
     }
 
+    /// Counts a whole delivery window as outstanding for a connection of another node, until its forwarder reports it as taken.
+    pub(crate) fn fill_window(&mut self, connection: u64) {
+        if let Some(Client { handle, remote: Some(_), .. }) = self.connections.get(&connection) {
+            handle.outstanding.store(ConnectionHandle::OUTSTANDING_HIGH, Ordering::Relaxed);
+        }
+    }
+
     /// A forwarder reports that a connection has taken deliveries of this cost. Serves the consumers that waited for that.
     ///
     /// Afterwards, either enough is outstanding for another report to follow, or nothing waits and only a full window parks a consumer.

@@ -155,7 +155,7 @@ pub(crate) fn receive(
     connections: &mut ShardConnections,
     effects: &mut Vec<Effect>,
 ) -> Option<ForwardedBatch> {
-    if let Request::Hello { run: incarnation, holdings, credits, .. } = request {
+    if let Request::Hello { run: incarnation, holdings, credits, full_windows, .. } = request {
         tracing::debug!(?from, session, holdings = holdings.len(), "forwarding session opened by another node");
         let forwarder = connections.sessions.0.entry(from).or_default();
         if forwarder.incarnation == incarnation && session < forwarder.session {
@@ -176,6 +176,7 @@ pub(crate) fn receive(
             register(connections, from, connection);
             connections.forget_credits(connection);
         }
+        full_windows.into_iter().filter(|it| named.contains(it)).for_each(|it| connections.fill_window(it));
         for (consumer, limit) in credits {
             connections.set_credit(consumer, limit);
         }
@@ -317,7 +318,13 @@ mod tests {
             (Shard::new(), ShardConnections::new(crate::connections::Disk::Remote), Vec::new());
         // The third session belongs to a new incarnation of the node, which numbers its batches from the start.
         for (session, incarnation, is_repeated) in [(1, 1, false), (2, 1, true), (3, 2, false)] {
-            let hello = Request::Hello { run: incarnation, term: None, holdings: Vec::new(), credits: Vec::new() };
+            let hello = Request::Hello {
+                run: incarnation,
+                term: None,
+                holdings: Vec::new(),
+                credits: Vec::new(),
+                full_windows: Vec::new(),
+            };
             receive(from, session, hello, &mut shard, &mut connections, &mut effects);
             let batch = Request::Batch(Batch { connection: 5, number: 3, ..Batch::default() });
             let batch = receive(from, session, batch, &mut shard, &mut connections, &mut effects).expect("a batch");
@@ -333,7 +340,13 @@ mod tests {
         for (next_incarnation, is_kept) in [(1, true), (2, false)] {
             let (mut shard, mut connections, mut effects) =
                 (Shard::new(), ShardConnections::new(crate::connections::Disk::Remote), Vec::new());
-            let hello = |run| Request::Hello { run, term: None, holdings: Vec::new(), credits: Vec::new() };
+            let hello = |run| Request::Hello {
+                run,
+                term: None,
+                holdings: Vec::new(),
+                credits: Vec::new(),
+                full_windows: Vec::new(),
+            };
             let connection = Connections::reserved_id(1) - 1;
             receive(member(2), 1, hello(1), &mut shard, &mut connections, &mut effects);
             let batch = Request::Batch(Batch { connection, number: 1, ..Batch::default() });
@@ -354,7 +367,13 @@ mod tests {
         let (mut shard, mut connections, mut effects) =
             (Shard::new(), ShardConnections::new(crate::connections::Disk::Remote), Vec::new());
         for incarnation in [1, 2] {
-            let hello = Request::Hello { run: incarnation, term: None, holdings: Vec::new(), credits: Vec::new() };
+            let hello = Request::Hello {
+                run: incarnation,
+                term: None,
+                holdings: Vec::new(),
+                credits: Vec::new(),
+                full_windows: Vec::new(),
+            };
             assert!(receive(from, 1, hello, &mut shard, &mut connections, &mut effects).is_none());
             let batch =
                 Batch { connection: incarnation, number: 3, urgent: false, ops: Vec::new(), buffers: Vec::new() };

@@ -15,6 +15,7 @@ const MESSAGES: u64 = 0;
 const CHUNKS: u64 = 1;
 /// The kinds in between are in `streams/protocol.rs`.
 const IDENTITIES: u64 = 9;
+const LOSS_RECORD: u64 = 10;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Request {
@@ -35,6 +36,8 @@ pub(crate) enum Wanted {
     },
     /// It requires `FeatureLevel::SHARED_FETCH`.
     Identities(Vec<Span>),
+    /// It requires `FeatureLevel::LOSS_RECORDS`. The responder needs no replica.
+    LossRecord,
 }
 
 /// An empty response means that the replica cannot answer at present.
@@ -63,6 +66,8 @@ pub(crate) enum Data {
         /// In order. An omitted message can still be live.
         identities: Vec<Identity>,
     },
+    /// Whether the responder has ever given up corrupt messages, in any shard.
+    HasLossRecord(bool),
 }
 
 pub(super) fn put_all(out: &mut Vec<u8>, numbers: &[u64]) {
@@ -102,6 +107,7 @@ impl Request {
                 varint::put(&mut out, IDENTITIES);
                 put_spans(&mut out, spans);
             }
+            Wanted::LossRecord => varint::put(&mut out, LOSS_RECORD),
         }
         if self.epoch > 0 {
             varint::put(&mut out, self.epoch);
@@ -115,6 +121,7 @@ impl Request {
         let wanted = match varint::take(input)? {
             MESSAGES => Wanted::Messages(take_spans(input).filter(|spans| spans.len() <= MAX_SPANS)?),
             IDENTITIES => Wanted::Identities(take_spans(input).filter(|spans| spans.len() <= MAX_SPANS)?),
+            LOSS_RECORD => Wanted::LossRecord,
             CHUNKS => Wanted::Chunks { stream: QueueId(varint::take(input)?), offset: varint::take(input)? },
             _ => return None,
         };
@@ -153,6 +160,7 @@ impl Response {
                 put_all(&mut out, &[origin.member, origin.incarnation]);
                 put_identities(&mut out, identities);
             }
+            Data::HasLossRecord(has_record) => out.push(9 + u8::from(*has_record)),
         }
         out.into()
     }
@@ -175,6 +183,7 @@ impl Response {
                 let origin = Origin { member, incarnation: varint::take(input)? };
                 Data::Identities { rest, origin, identities: take_identities(input, origin)? }
             }
+            9 | 10 => Data::HasLossRecord(kind == 10),
             _ => return None,
         };
         Some(Self { is_current: is_current == 1, data })

@@ -308,7 +308,12 @@ impl Forwarder {
 
     /// Lets the leader send more deliveries to a connection, if its window has room for the consumer of the last one. Otherwise the
     /// shard waits in that consumer's place. The leader serves the connection's consumers evenly, so one position stands for all.
-    fn report_taken(&mut self, connection: u64, connections: &mut ShardConnections, transport: &impl Transport) {
+    pub(super) fn report_taken(
+        &mut self,
+        connection: u64,
+        connections: &mut ShardConnections,
+        transport: &impl Transport,
+    ) {
         let Some(&Unreported { cost, position, has_new_consumer }) =
             self.unreported.get(&connection).filter(|it| it.cost >= TAKEN_BYTES)
         else {

@@ -19,7 +19,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use cluster::MemberId;
-use inboxes::{Connections, Event, Request, ShardSlot, Share};
+use inboxes::{ConnectionHandle, Connections, Event, Request, ShardSlot, Share};
 use queue::{
     Batch, ConsumerId, ConsumerSpec, Delivery, Enqueue, Holding, Intervals, Op, Outcome, QueueId, Reply, Token,
 };
@@ -42,6 +42,8 @@ pub(crate) trait Transport {
     fn enforces_credit(&self, leader: MemberId) -> bool;
     /// Whether the leader's release checks the term of a session.
     fn checks_term(&self, leader: MemberId) -> bool;
+    /// Whether the leader's release can begin a session with full delivery windows.
+    fn accepts_full_windows(&self, leader: MemberId) -> bool;
     /// Sends a request. It is lost if the leader is not connected.
     fn send(&self, leader: MemberId, session: u64, request: Request);
     /// Sends the ops of a batch that pass `filter`, without copying its messages.
@@ -352,8 +354,16 @@ impl Forwarder {
         // Their detachments can wait behind uncommitted messages. No client would receive what the leader delivers meanwhile.
         credits.extend(leaving.into_iter().filter(|_| transport.enforces_credit(leader)).map(|consumer| (consumer, 0)));
         let term = term.filter(|_| transport.checks_term(leader));
-        let hello = Request::Hello { run: self.incarnation, term, holdings, credits };
+        let full_windows =
+            if transport.accepts_full_windows(leader) { self.full_windows(connections) } else { Vec::new() };
+        let hello =
+            Request::Hello { run: self.incarnation, term, holdings, credits, full_windows: full_windows.clone() };
         transport.send(leader, self.session, hello);
+        for connection in full_windows {
+            let window = Unreported { cost: ConnectionHandle::OUTSTANDING_HIGH, position: 0, has_new_consumer: true };
+            self.unreported.insert(connection, window);
+            self.report_taken(connection, connections, transport);
+        }
         let mut ended = BTreeSet::new();
         for pending in std::mem::take(&mut self.pending) {
             self.send(leader, &pending, transport);
@@ -365,6 +375,16 @@ impl Forwarder {
         for connection in ended {
             transport.send(leader, self.session, Request::Ended { connection });
         }
+    }
+
+    /// The connections that have a consumer and a full delivery window. The leader must know them, or each session would send another
+    /// window to a client that does not read.
+    fn full_windows(&self, connections: &ShardConnections) -> Vec<u64> {
+        let attached = self.held.iter().filter(|(_, held)| held.spec.is_some());
+        let mut full: Vec<u64> = attached.map(|((consumer, _), _)| consumer.connection).collect();
+        full.dedup();
+        full.retain(|connection| connections.local_handle(*connection).is_some_and(|handle| !handle.has_room(0)));
+        full
     }
 
     /// The attached consumers that a pending op ends, or whose client is gone.

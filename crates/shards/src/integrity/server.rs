@@ -71,6 +71,10 @@ pub(crate) async fn serve(shards: Arc<Shards>) {
 
 async fn respond(shards: &Shards, request: &[u8]) -> Option<Response> {
     let Request { shard_id, index, wanted, epoch } = Request::decode(request)?;
+    let loss_record = || Data::HasLossRecord(shards.integrity().last_loss().is_some());
+    if wanted == Wanted::LossRecord {
+        return Some(Response { is_current: true, data: loss_record() });
+    }
     // The replacement of a failed disk has nothing to supply. A requester that waited for it could keep the shard from adding it.
     let is_empty = shards.groups().status(shard_id)?.configuration.is_empty();
     replica_epoch(shards, shard_id).filter(|own| is_empty || *own == epoch)?;
@@ -82,6 +86,7 @@ async fn respond(shards: &Shards, request: &[u8]) -> Option<Response> {
     let (is_current, _) = state.filter(|(is_current, is_catching_up)| *is_current || *is_catching_up || is_empty)?;
     let data = match wanted {
         Wanted::Messages(spans) => read_messages(shards, shard_id, &spans).await?,
+        Wanted::LossRecord => loss_record(),
         Wanted::Identities(spans) => identify(shards, shard_id, &spans).await?,
         Wanted::Chunks { stream, offset } => Data::Chunks(read_chunks(shards, shard_id, stream, offset).await?),
     };

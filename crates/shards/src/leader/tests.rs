@@ -95,6 +95,7 @@ impl Fixture {
             term: Some(self.leader.term),
             holdings: Vec::new(),
             credits: Vec::new(),
+            full_windows: Vec::new(),
         });
     }
 
@@ -536,7 +537,7 @@ fn report_late_consumer(it: &mut Fixture) -> Vec<Event> {
     let spec = Some(queue::ConsumerSpec { prefetch: 1, ..queue::ConsumerSpec::default() });
     let held = queue::Intervals::one(queue::Sequence(0));
     let holdings = vec![queue::Holding { queue: QUEUE, consumer, spec, arrival: 0, held }];
-    let request = Request::Hello { run: 3, term: None, holdings, credits: Vec::new() };
+    let request = Request::Hello { run: 3, term: None, holdings, credits: Vec::new(), full_windows: Vec::new() };
     let (leader, mut cx) = it.split();
     leader.receive(LeaderInput::Forwarded { from: member(3), session: 99, request }, &mut cx);
     it.turn()
@@ -785,7 +786,13 @@ fn an_auto_delete_queue_outlives_a_draining_node_that_goes_down_before_its_detac
         leader.node_disconnected(member(2), &mut cx);
         it.node.is_draining.set(false);
         if restarts {
-            it.receive(Request::Hello { run: 3, term: None, holdings: Vec::new(), credits: Vec::new() });
+            it.receive(Request::Hello {
+                run: 3,
+                term: None,
+                holdings: Vec::new(),
+                credits: Vec::new(),
+                full_windows: Vec::new(),
+            });
         } else {
             it.lose_forwarder();
         }

@@ -182,9 +182,10 @@ fn a_new_leader_ignores_requests_from_before_its_election() {
     let process = |host| scenario.world.process(host).expect("all nodes are running");
     let (from, run) = (process(forwarder).node.peers().me(), process(forwarder).node.peers().incarnation());
     let purge = Batch { number: 1, ops: vec![Op::Purge { queue: queue.id, token: None }], ..Batch::default() };
-    for request in
-        [Request::Hello { run, term: None, holdings: Vec::new(), credits: Vec::new() }, Request::Batch(purge)]
-    {
+    for request in [
+        Request::Hello { run, term: None, holdings: Vec::new(), credits: Vec::new(), full_windows: Vec::new() },
+        Request::Batch(purge),
+    ] {
         let input = ShardInput::Leader(LeaderInput::Forwarded { from, session: 0, request });
         process(next).within(|it| it.node.shards().mailbox(queue.shard).send(input));
     }
@@ -211,7 +212,10 @@ fn a_leader_ignores_a_session_of_its_former_term() {
     scenario.world.blocked_until[forwarder][leader] = scenario.world.now + 250;
     scenario.move_leader(group_of(queue), leader);
     let purge = Batch { number: 1, ops: vec![Op::Purge { queue: queue.id, token: None }], ..Batch::default() };
-    for request in [Request::Hello { run, term, holdings: Vec::new(), credits: Vec::new() }, Request::Batch(purge)] {
+    for request in [
+        Request::Hello { run, term, holdings: Vec::new(), credits: Vec::new(), full_windows: Vec::new() },
+        Request::Batch(purge),
+    ] {
         let input = ShardInput::Leader(LeaderInput::Forwarded { from, session: 0, request });
         let process = scenario.world.process(leader).expect("all nodes are running");
         process.within(|it| it.node.shards().mailbox(queue.shard).send(input));
