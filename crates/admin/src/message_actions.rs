@@ -33,17 +33,22 @@ impl Admin {
     /// # Errors
     /// Queue or exchange are not there; the user may not read the one or write to the other; as many actions run as may.
     pub async fn begin_message_action(&mut self, wanted: NewAction) -> Result<Value, ActionError> {
-        match (&wanted.chosen, &wanted.deed) {
+        let source = match (&wanted.chosen, &wanted.deed) {
             (Chosen::Delayed(_), Deed::Delete | Deed::Reschedule(_)) => {
                 delayed::authorize(&self.node, &wanted).await?;
                 self.delay_queues(&wanted.vhost, &wanted.queue)?;
+                None
             }
             (Chosen::Delayed(_), _) | (_, Deed::Reschedule(_)) => {
                 return Err(AdminError::Invalid("the action does not apply to these messages".to_owned()).into());
             }
-            _ => self.check_queue_action(&wanted).await?,
-        }
-        let action = self.shared.message_actions.begin(&self.shared, self.link.actor(), wanted).map_err(|TooMany| {
+            _ => {
+                let record = self.find_queue(&wanted.vhost, &wanted.queue)?;
+                self.check_queue_action(&wanted, &record).await?;
+                Some(record.id)
+            }
+        };
+        let action = self.shared.message_actions.begin(&self.shared, self.link.actor(), wanted, source).map_err(|TooMany| {
             let text = format!(
                 "{RUNNING_AT_ONCE} message actions are already running on this node; wait for one to finish, or stop \
                  one (see list_message_actions)"
@@ -54,8 +59,7 @@ impl Admin {
         Ok(action.to_json(&self.own_name().unwrap_or_default()))
     }
 
-    async fn check_queue_action(&self, wanted: &NewAction) -> Result<(), ActionError> {
-        let record = self.find_queue(&wanted.vhost, &wanted.queue)?;
+    async fn check_queue_action(&self, wanted: &NewAction, record: &topology::QueueRecord) -> Result<(), ActionError> {
         if record.exclusive_owner.is_some() && !wanted.is_trial {
             let text = format!("queue '{}' is exclusive: only its own connection can use its messages", wanted.queue);
             return Err(AdminError::Refused(text).into());

@@ -255,6 +255,12 @@ impl Admin {
         self.node.vhost(vhost).is_some_and(|vhost| vhost.read().find_queue(name).is_some())
     }
 
+    /// Whether a queue exists and is exclusive.
+    #[must_use]
+    pub fn is_exclusive_queue(&self, vhost: &str, name: &str) -> bool {
+        self.find_queue(vhost, name).is_ok_and(|record| record.exclusive_owner.is_some())
+    }
+
     /// How many durable queues there are.
     #[must_use]
     pub fn durable_queue_count(&self) -> usize {

@@ -231,7 +231,7 @@ impl PendingRepair {
 /// Whether a quarantine directory has the mark of [`Rejoin::mark_replaced_shard`], or a read error may hide it.
 #[must_use]
 pub fn has_replaced_shard(quarantine: &Path) -> bool {
-    quarantine.join(REPLACED_SHARD).try_exists().unwrap_or(true)
+    quarantine.join(REPLACED_SHARD).try_exists().unwrap_or_else(|error| error.kind() != ErrorKind::NotADirectory)
 }
 
 /// The size of the segments and streams of a data directory.

@@ -143,6 +143,15 @@ impl Call {
         }
     }
 
+    /// Refuses to show the messages of an exclusive queue, or to pause it, unless the user is an administrator.
+    pub(crate) fn check_not_exclusive(&self, vhost: &str, queue: &str) -> Result<(), Failure> {
+        if self.admin.is_exclusive_queue(vhost, queue) && !crate::access::is_administrator(self.user()?) {
+            let text = format!("queue '{queue}' is exclusive: only its own connection can use its messages");
+            return Err(Failure::bad_request(text));
+        }
+        Ok(())
+    }
+
     /// A part of the path, if the route has it.
     pub(crate) fn optional_part(&self, name: &str) -> Option<&str> {
         self.has_part(name).then(|| self.part(name))

@@ -15,7 +15,7 @@ use axum::extract::{RawPathParams, Request};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::response::Response;
 use bytes::Bytes;
-use hyper::body::Frame;
+use hyper::body::{Body as _, Frame};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -126,6 +126,11 @@ fn needs_current_permissions(site: &Site, resource: &Resource, verb: &Verb) -> b
         && (verb.method != Method::GET || reads_messages || verb.role == Role::Administrator && has_quorum())
 }
 
+/// Whether the node has the current users and permissions. Without a majority, it returns `false` at once.
+pub(crate) async fn has_current_permissions(site: &Site) -> bool {
+    site.administration.node().membership().has_quorum(durable::METADATA) && await_current_metadata(site).await
+}
+
 /// Waits until the node has every metadata change that completed before this call. Returns `false` after a timeout.
 async fn await_current_metadata(site: &Site) -> bool {
     let deadline = Instant::now() + AUTHORIZATION_TIMEOUT;
@@ -223,7 +228,8 @@ async fn call(
     if verb.method == Method::GET {
         return Ok((call, Reservation::default()));
     }
-    let user = call.user.as_deref();
+    // A chunked body counts even if it turns out to be empty.
+    let (user, has_body) = (call.user.as_deref(), !body.is_end_stream());
     let (body, reservation) =
         site.bodies.read(body, user.map(User::name), site.settings.max_body_bytes, limits).await?;
     // The token may have expired while the body arrived.
@@ -231,7 +237,7 @@ async fn call(
         return Err(Failure::not_authorized().into());
     }
     // The client decides when the body arrives, so it can send it after the user's permissions were revoked.
-    if verb.role != Role::Public && !body.is_empty() {
+    if verb.role != Role::Public && has_body {
         if !await_current_metadata(site).await {
             return Err(Failure::unavailable(CANNOT_AUTHORIZE).into());
         }

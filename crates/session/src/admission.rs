@@ -55,13 +55,21 @@ pub(crate) fn reserve(
 }
 
 /// Returns the virtual host of a reserved connection. Deleting a user or a virtual host closes only the connections that are already
-/// visible, so both are checked again here.
+/// visible, so both are checked again here. `account` is the internal user at the time of the authentication.
 ///
 /// # Errors
 /// 530: the user or the virtual host has been deleted.
-pub(crate) fn enter(node: &Node, user: &User, info: &ConnectionInfo) -> Result<Arc<Vhost>, Exception> {
+pub(crate) fn enter(
+    node: &Node,
+    user: &User,
+    account: Option<&User>,
+    info: &ConnectionInfo,
+) -> Result<Arc<Vhost>, Exception> {
     let vhost = find_vhost(node, &info.vhost)?;
-    let is_deleted = user.authority().is_none() && node.access().user(user.name()).is_none();
+    let is_deleted = match account {
+        Some(account) => !node.access().still_has(account),
+        None => user.authority().is_none() && node.access().user(user.name()).is_none(),
+    };
     if vhost.is_ended() || is_deleted {
         return Err(Access::Vhost(info.peer.ip()).refusal(user.name(), &info.vhost, MethodId::CONNECTION_OPEN));
     }

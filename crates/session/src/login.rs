@@ -32,11 +32,20 @@ pub(crate) struct Login {
     mechanism: Box<str>,
     /// The name of the connection is its client ID.
     has_client_id: bool,
+    /// The internal user with the client's user name, as of the start of the authentication.
+    account: Option<Arc<User>>,
 }
 
 impl Login {
     pub(crate) fn new(local: Option<SocketAddr>) -> Self {
-        Self { protocol: ProtocolKind::Amqp091, local, tls: None, mechanism: Box::default(), has_client_id: false }
+        Self {
+            protocol: ProtocolKind::Amqp091,
+            local,
+            tls: None,
+            mechanism: Box::default(),
+            has_client_id: false,
+            account: None,
+        }
     }
 
     pub(crate) fn local(&self) -> Option<SocketAddr> {
@@ -100,6 +109,7 @@ impl Login {
             }
         };
         self.mechanism = mechanism.into();
+        self.account = attempt.as_ref().ok().and_then(|attempt| cx.node.access().user(&attempt.user).cloned());
         let client_id = cx.name.as_deref().filter(|_| self.has_client_id).map(str::to_owned);
         match attempt.map(|attempt| Attempt { client_id, vhost: vhost.map(str::to_owned), ..attempt }) {
             Ok(attempt) if settings.auth_backends.is_some() => {
@@ -122,13 +132,15 @@ impl Login {
 
     /// Completes the authentication. `claimed` is the user name that the client sent.
     pub(crate) fn authenticated(
-        &self,
+        &mut self,
         cx: &mut Context,
         permissions: &mut Permissions,
         claimed: &str,
         login: Result<Arc<User>, LoginError>,
     ) {
         self.origin(cx).record_login(&cx.node, &cx.log_name(), &self.mechanism, claimed, &login);
+        // A token can name another user than the client did.
+        self.account = self.account.take().filter(|_| login.as_ref().is_ok_and(|user| user.name() == claimed));
         let result = login.map(|user| permissions.set_user(user, cx.now));
         cx.emit(Output::Authenticated(result.map_err(AuthenticationFailure::Refused)));
     }
@@ -164,8 +176,13 @@ impl Login {
 }
 
 /// Admits a connection that the limits allow.
-pub(crate) fn enter(cx: &mut Context, user: &User) -> Result<(), Refusal> {
-    let vhost = admission::enter(&cx.node, user, cx.handle.info.get().expect("set by the reservation"))?;
+pub(crate) fn enter(cx: &mut Context, login: &Login, user: &User) -> Result<(), Refusal> {
+    let vhost = admission::enter(
+        &cx.node,
+        user,
+        login.account.as_deref(),
+        cx.handle.info.get().expect("set by the reservation"),
+    )?;
     if cx.node.is_closed_to_clients() {
         let text = "the node is not accepting client connections";
         let exception = Exception::new(ReplyCode::NotAllowed, text, MethodId::CONNECTION_OPEN);

@@ -412,7 +412,7 @@ impl Session {
     }
 
     fn enter(&mut self) {
-        let entered = login::enter(&mut self.cx, self.permissions.user());
+        let entered = login::enter(&mut self.cx, &self.login, self.permissions.user());
         self.cx.emit(Output::Opened(entered));
     }
 

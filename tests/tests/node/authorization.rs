@@ -1,9 +1,10 @@
 //! Authorization of the HTTP API, message actions and shovels, for internal and external users.
 
+use amq_protocol::protocol::basic;
 use serde_json::{Value, json};
 use warrenmq_tests::http::WITH_API;
-use warrenmq_tests::methods::{exchange_declare, queue_bind, queue_declare, table, text};
-use warrenmq_tests::{Http, Node, WebServer, Wire, With, eventually};
+use warrenmq_tests::methods::{connection_open, exchange_declare, queue_bind, queue_declare, table, text};
+use warrenmq_tests::{Http, Node, Options, WebServer, Wire, With, eventually};
 
 use crate::auth_http;
 use crate::auth_oauth2::{ALL, HOUR, Issuer, bearer};
@@ -119,6 +120,68 @@ fn the_examples_of_a_dry_run_need_the_read_permission() {
     let listed = writer.get("/api/message-actions");
     let single = writer.get(&format!("/api/message-actions/{}", listed[0]["id"].as_str().expect("an id")));
     assert!(!format!("{listed}{single}").contains("4111"), "{listed}{single}");
+}
+
+#[test]
+fn only_an_administrator_browses_or_pauses_an_exclusive_queue() {
+    let node = Node::start_with(WITH_API);
+    let (http, mut owner) = (Http::of(&node), Wire::open(&node));
+    owner.call(queue_declare("x").with(|m| m.exclusive = true));
+    owner.publish("", "x", "private").has_ready("x", 1);
+    let other = user(&http, "other", "monitoring", Some(("%2F", EVERYTHING)));
+    let dry_run = r#"{"action": "delete", "filter": {}, "dry_run": true}"#;
+    for (method, route, body) in [
+        ("GET", "messages", ""),
+        ("POST", "messages/actions", dry_run),
+        ("PUT", "pause", ""),
+        ("PUT", "resume", ""),
+        ("GET", "groups", ""),
+    ] {
+        let path = format!("/api/queues/%2F/x/{route}");
+        let answer = other.ask(method, &path, body);
+        assert!(answer.status == 400 && answer.body.contains("is exclusive"), "{route}: {answer:?}");
+        assert!(!http.ask(method, &path, body).body.contains("is exclusive"), "{route}");
+    }
+    eventually("the dry run has its example", || http.get("/api/message-actions").to_string().contains("private"));
+    assert!(!other.get("/api/message-actions").to_string().contains("private"));
+}
+
+#[test]
+fn a_login_ends_with_its_user_but_not_with_a_password_change() {
+    let node = Node::start_with(WITH_API);
+    let (http, options) = (Http::of(&node), Options { user: "u", password: "p", ..Options::default() });
+    let create = || user(&http, "u", "", Some(("%2F", EVERYTHING)));
+    create();
+    let [mut changed, mut deleted] = [(); 2].map(|()| Wire::tuned(&node, &options));
+    http.done("PUT", "/api/users/u", r#"{"password": "new", "tags": ""}"#);
+    changed.call_on(0, connection_open("/"));
+    http.done("DELETE", "/api/users/u", "");
+    create();
+    deleted.send_on(0, connection_open("/"));
+    deleted.breaks_with(530, "NOT_ALLOWED - access to vhost '/' refused for user 'u'", (10, 40));
+}
+
+#[test]
+fn a_returned_message_needs_the_topic_permission_of_its_original_routing_key() {
+    let node = Node::start_with(WITH_API);
+    let (http, mut client) = (Http::of(&node), Wire::open(&node));
+    let dead_letters = [("x-dead-letter-exchange", text("")), ("x-dead-letter-routing-key", text("dead"))];
+    client.call(queue_declare("dead"));
+    client.call(queue_declare("q").with(|m| m.arguments = table(dead_letters)));
+    client.call(queue_bind("q", "amq.topic", "#"));
+    for key in ["private", "public"] {
+        client.publish("amq.topic", key, key).has_ready("q", 1);
+        let tag = client.get("q").expect("a message").method.delivery_tag;
+        client.send(basic::Reject { delivery_tag: tag, requeue: false });
+    }
+    client.has_ready("dead", 2);
+    let operator = user(&http, "operator", "management", Some(("%2F", EVERYTHING)));
+    let topics = r#"{"exchange": "amq.topic", "write": "^public$", "read": ".*"}"#;
+    http.done("PUT", "/api/topic-permissions/%2F/operator", topics);
+    let answer = operator.ask("POST", "/api/queues/%2F/dead/messages/actions", r#"{"action": "return", "filter": {}}"#);
+    assert_eq!(answer.status, 200, "{answer:?}");
+    eventually("the action ends", || http.get("/api/message-actions")[0]["state"] == "done");
+    assert_eq!([client.take_text("q"), client.take_text("dead")], [Some("public".into()), Some("private".into())]);
 }
 
 #[test]

@@ -49,6 +49,23 @@ fn fresh(payloads: &[&str]) -> Vec<(String, bool)> {
 }
 
 #[test]
+fn an_action_does_not_continue_on_a_later_queue_of_the_same_name() {
+    let (node, http, mut client) = start();
+    ["from", "to"].into_iter().for_each(|queue| durable(&mut client, queue));
+    node.set_watermark(1);
+    eventually("the alarm is set", || !node.ctl(&["check_local_alarms"]).status.success());
+    let action = json!({"action": "move", "filter": {}, "to": {"exchange": "", "routing_key": "to"}});
+    let begun = http.ask("POST", "/api/queues/%2F/from/messages/actions", &action.to_string()).json();
+    assert_eq!(begun["state"], "running");
+    http.done("DELETE", "/api/queues/%2F/from", "");
+    http.done("PUT", "/api/queues/%2F/from", r#"{"durable": true}"#);
+    node.set_watermark(1 << 40);
+    let path = format!("/api/message-actions/{}", begun["id"].as_str().expect("an id"));
+    eventually("the action ends", || http.get(&path)["state"] != "running");
+    assert!(http.get(&path).to_string().contains("queue 'from' was deleted"));
+}
+
+#[test]
 fn messages_move_with_all_they_say_and_what_a_consumer_has_stays() {
     let (node, http, mut client) = start();
     for (from, to) in [("a", "b"), ("b2", "a2")] {

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use node::audit::{Actor, Record};
 use parking_lot::Mutex;
+use queue::QueueId;
 use runtime::clock;
 use serde_json::{Map, Value, json};
 use tokio::sync::watch;
@@ -144,6 +145,8 @@ impl Stop {
 pub(crate) struct Action {
     id: String,
     pub(crate) wanted: NewAction,
+    /// The queue that was checked. `None` for the messages of a delayed exchange.
+    source: Option<QueueId>,
     began_at_ms: u64,
     progress: Mutex<Progress>,
     stop: Arc<Stop>,
@@ -152,7 +155,7 @@ pub(crate) struct Action {
 }
 
 impl Action {
-    fn new(wanted: NewAction, id: String) -> Self {
+    fn new(wanted: NewAction, source: Option<QueueId>, id: String) -> Self {
         let progress = Progress {
             state: State::Running,
             matched: 0,
@@ -166,6 +169,7 @@ impl Action {
         Self {
             id,
             wanted,
+            source,
             began_at_ms: clock::now_ms(),
             progress: Mutex::new(progress),
             stop: Arc::new(Stop(watch::Sender::new(false))),
@@ -314,6 +318,7 @@ impl MessageActions {
         shared: &Arc<Administration>,
         actor: &Actor,
         wanted: NewAction,
+        source: Option<QueueId>,
     ) -> Result<Arc<Action>, TooMany> {
         let mut id = [0; 8];
         // Without randomness the time has to do: an id is no secret.
@@ -321,7 +326,7 @@ impl MessageActions {
             id = clock::now_ms().to_be_bytes();
         }
         let id = id.iter().map(|byte| format!("{byte:02x}")).collect();
-        let action = Arc::new(Action::new(wanted, id));
+        let action = Arc::new(Action::new(wanted, source, id));
         {
             let mut all = self.0.lock();
             if all.iter().filter(|action| action.is_running()).count() >= RUNNING_AT_ONCE {

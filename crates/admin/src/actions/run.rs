@@ -105,7 +105,11 @@ pub(super) async fn run(shared: Arc<Administration>, action: Arc<Action>) -> Res
         let count = usize::try_from((last - first).saturating_add(1)).unwrap_or(PAGE).min(PAGE);
         let browse = Browse { from: first, count, payload_bytes, filter: walk.filter.clone() };
         let mut page = admin.read_page(vhost, queue, &browse).await.map_err(|error| error.to_string())?;
-        // What comes from now on is not meant: else messages that are moved to the same queue would be moved for ever.
+        // A later queue of the same name has other messages, and can belong to another user.
+        if !admin.find_queue(vhost, queue).is_ok_and(|current| Some(current.id) == action.source) {
+            return Err(deleted(queue));
+        }
+        // Later messages are excluded. A move to the same queue would otherwise never end.
         let end = *end.get_or_insert(page.end);
         let now_ms = clock::now_ms();
         let is_meant = |message: &Browsed| message.sequence <= last && message.sequence < end;
@@ -142,7 +146,11 @@ pub(super) async fn run(shared: Arc<Administration>, action: Arc<Action>) -> Res
     Ok(())
 }
 
-/// Does with messages what is to be done.
+fn deleted(queue: &str) -> String {
+    format!("queue '{queue}' was deleted")
+}
+
+/// Applies the action to one page of messages.
 async fn carry_out(
     node: &Arc<Node>,
     action: &Action,
@@ -150,9 +158,10 @@ async fn carry_out(
     mut messages: Vec<Browsed>,
 ) -> Result<(), String> {
     let NewAction { vhost, queue, deed, .. } = &action.wanted;
-    let gone = || format!("queue '{queue}' was deleted");
+    let gone = || deleted(queue);
     let vhost = node.vhost(vhost).ok_or_else(gone)?;
-    let record = vhost.read().find_queue(queue).cloned().ok_or_else(gone)?;
+    let record =
+        vhost.read().find_queue(queue).filter(|record| Some(record.id) == action.source).cloned().ok_or_else(gone)?;
     let is_copy = matches!(deed, Deed::Copy(..));
     if !is_copy {
         let wanted: Vec<Sequence> = messages.iter().map(|message| Sequence(message.sequence)).collect();
@@ -180,7 +189,7 @@ async fn carry_out(
         for (message, origin) in messages.iter().zip(&origins) {
             let mut parcel = address(action, &vhost, message, origin.as_ref());
             if let (Ok(addressed), Some(user)) = (&parcel, &action.wanted.user) {
-                parcel = authorize(node, user, &vhost, &addressed.to, &mut decisions).await.and(parcel);
+                parcel = authorize(node, user, &vhost, addressed, &mut decisions).await.and(parcel);
             }
             match parcel {
                 Ok(parcel) => {
@@ -217,17 +226,19 @@ async fn authorize(
     node: &Node,
     user: &User,
     vhost: &Vhost,
-    destination: &Destination,
+    parcel: &Parcel<'_>,
     decisions: &mut Decisions,
 ) -> Result<(), String> {
-    let (exchange, keys) = match destination {
+    let (exchange, keys) = match &parcel.to {
         Destination::Exchange(exchange, keys) => (exchange.as_str(), keys.as_slice()),
-        Destination::Queue(_) => ("", [].as_slice()),
+        // The consumer sees the exchange and routing key from `x-death`, which a publisher can have set.
+        Destination::Queue(_) => ("", std::slice::from_ref(&parcel.routing_key)),
     };
-    let is_topic = vhost.read().find_exchange(exchange).is_some_and(|found| found.routes_as == ExchangeKind::Topic);
-    let mut checks = vec![None];
-    checks.extend(keys.iter().filter(|_| is_topic).cloned().map(Some));
-    for key in checks {
+    let is_topic =
+        vhost.read().find_exchange(&parcel.exchange).is_some_and(|found| found.routes_as == ExchangeKind::Topic);
+    let mut checks = vec![(exchange, None)];
+    checks.extend(keys.iter().filter(|_| is_topic).map(|key| (parcel.exchange.as_str(), Some(key.clone()))));
+    for (exchange, key) in checks {
         let entry = (exchange.to_owned(), key);
         if let Some(known) = decisions.get(&entry) {
             known.clone()?;

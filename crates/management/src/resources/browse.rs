@@ -39,6 +39,7 @@ pub(crate) async fn list(call: &mut Call) -> Outcome {
         payload_bytes: size("payload_bytes", PAYLOAD_BYTES)?,
         filter: MessageFilter::read(&conditions).map_err(Failure::bad_request)?,
     };
+    call.check_not_exclusive(&vhost, &queue)?;
     let page = call.admin.browse(&vhost, &queue, &browse).await?;
     let messages: Vec<Value> = page.messages.iter().map(|message| message.to_row().into()).collect();
     let mut answer = json!({"messages": messages, "next": page.next, "examined": page.examined, "end": page.end});

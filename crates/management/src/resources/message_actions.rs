@@ -14,6 +14,7 @@ pub(crate) async fn post(call: &mut Call) -> Outcome {
     if !call.admin.has_queue(&vhost, &queue) {
         return Err(Failure::missing("queue_not_found"));
     }
+    call.check_not_exclusive(&vhost, &queue)?;
     let fields = call.fields_with(&["action"])?;
     let known = ["action", "sequences", "filter", "to", "dry_run", "vhost", "name"];
     if let Some(unknown) = fields.keys().find(|name| !known.contains(&name.as_str())) {
@@ -91,13 +92,19 @@ async fn visible(call: &mut Call) -> Result<Vec<Value>, Failure> {
     Ok(all)
 }
 
+/// Whether the request wants example messages, and the node can authorize that. A node without a majority still shows the progress.
+async fn shows_examples(call: &Call) -> bool {
+    call.query.get("examples") != Some("false") && crate::rest::has_current_permissions(&call.site).await
+}
+
 /// Removes the example messages and the filter, which can quote a payload, unless the user may read the action's queue or exchange.
-/// The parameter `examples=false` also removes them.
-async fn redact(call: &Call, mut action: Value) -> Result<Value, Failure> {
+async fn redact(call: &Call, mut action: Value, shows_examples: bool) -> Result<Value, Failure> {
     let (user, vhost) = (call.user()?, action["vhost"].as_str().unwrap_or_default());
-    let queue = Resource::Queue(action["queue"].as_str().unwrap_or_default());
-    let read = Access::Resource(action["exchange"].as_str().map_or(queue, Resource::Exchange), Permission::Read);
-    let may_read = call.query.get("examples") != Some("false")
+    let queue = action["queue"].as_str().unwrap_or_default();
+    let source = action["exchange"].as_str().map_or(Resource::Queue(queue), Resource::Exchange);
+    let read = Access::Resource(source, Permission::Read);
+    let may_read = shows_examples
+        && call.check_not_exclusive(vhost, queue).is_ok()
         && call.admin.authorize(user, vhost, Access::Vhost(call.peer)).await.is_ok()
         && call.admin.authorize(user, vhost, read).await.is_ok();
     if let (false, Value::Object(fields)) = (may_read, &mut action) {
@@ -119,9 +126,9 @@ fn audit_examples(call: &Call, reader: &str, action: &Value) {
 
 /// All actions, the latest last.
 pub(crate) async fn list(call: &mut Call) -> Outcome {
-    let mut all = Vec::new();
+    let (mut all, shows_examples) = (Vec::new(), shows_examples(call).await);
     for action in visible(call).await? {
-        all.push(redact(call, action).await?);
+        all.push(redact(call, action, shows_examples).await?);
     }
     Ok(Answer::Value(all.into()))
 }
@@ -129,7 +136,7 @@ pub(crate) async fn list(call: &mut Call) -> Outcome {
 /// The progress of one action.
 pub(crate) async fn get(call: &mut Call) -> Outcome {
     let found = visible(call).await?.into_iter().find(|action| action["id"] == call.part("id"));
-    redact(call, found.ok_or_else(Failure::not_found)?).await.map(Answer::Value)
+    redact(call, found.ok_or_else(Failure::not_found)?, shows_examples(call).await).await.map(Answer::Value)
 }
 
 /// Stops an action: one's own, or any for administrators.

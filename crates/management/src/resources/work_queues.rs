@@ -18,6 +18,7 @@ pub(crate) async fn resume(call: &mut Call) -> Outcome {
 
 async fn set_paused(call: &mut Call, is_paused: bool) -> Outcome {
     let (vhost, queue) = (call.vhost()?, call.part("queue").to_owned());
+    call.check_not_exclusive(&vhost, &queue)?;
     call.admin.set_queue_paused(&vhost, &queue, is_paused).await?;
     Ok(Answer::Done)
 }
@@ -47,6 +48,8 @@ pub(crate) async fn groups(call: &mut Call) -> Outcome {
             text.parse().map_err(|_| Failure::bad_request(format!("count: expected an integer, got {text}")))?
         }
     };
-    let listing = call.admin.message_groups(&call.vhost()?, call.part("queue"), count).await?;
+    let (vhost, queue) = (call.vhost()?, call.part("queue"));
+    call.check_not_exclusive(&vhost, queue)?;
+    let listing = call.admin.message_groups(&vhost, queue, count).await?;
     Ok(Answer::Value(json!(listing)))
 }

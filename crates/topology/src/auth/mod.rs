@@ -132,9 +132,20 @@ impl AccessControl {
         if name.is_empty() || name.len() > MAX_NAME_BYTES || name == NODE_ITSELF {
             return Err(AuthError::InvalidName);
         }
-        self.users.insert(name.to_owned(), Arc::new(User::new(name, hash, tags)));
+        let mut user = User::new(name, hash, tags);
+        user.account = self.users.get(name).map_or(self.version, |earlier| earlier.account);
+        self.users.insert(name.to_owned(), Arc::new(user));
         self.version += 1;
         Ok(())
+    }
+
+    /// Whether an earlier result of [`Self::user`] still exists. A later user of the same name counts only if it has the same password hash,
+    /// as the users of a snapshot do.
+    #[must_use]
+    pub fn still_has(&self, earlier: &User) -> bool {
+        self.users
+            .get(earlier.name())
+            .is_some_and(|it| it.account == earlier.account || it.password() == earlier.password())
     }
 
     /// Deletes the user and all its permissions. Its connections are the caller's to close.

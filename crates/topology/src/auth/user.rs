@@ -67,6 +67,8 @@ pub struct User {
     authority: Option<Arc<dyn Any + Send + Sync>>,
     expires_at: Option<SystemTime>,
     client_id: Option<Box<str>>,
+    /// Distinguishes a stored user from earlier and later ones of the same name, within this process.
+    pub(super) account: u64,
 }
 
 /// The name under which a node does something itself, such as to move messages for a shovel. It may do everything, and no user can have
@@ -81,7 +83,7 @@ impl User {
     }
 
     pub(super) fn new(name: &str, password: Option<PasswordHash>, tags: Vec<Tag>) -> Self {
-        Self { name: name.to_owned(), password, tags, authority: None, expires_at: None, client_id: None }
+        Self { name: name.to_owned(), password, tags, authority: None, expires_at: None, client_id: None, account: 0 }
     }
 
     /// A user whom a chain of backends has authenticated. `authority` is the opaque state of the external backend that authorizes the user.
