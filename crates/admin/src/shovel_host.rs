@@ -289,7 +289,9 @@ impl Host for ShovelHost {
     fn delete(&self, vhost: &str, name: &str) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
         let (vhost, name) = (vhost.to_owned(), name.to_owned());
         Box::pin(async move {
-            while let Some(shared) = self.0.upgrade() {
+            // A later virtual host of the same name can have another shovel of this name.
+            let Some(own) = self.0.upgrade().and_then(|shared| shared.node.vhost(&vhost)) else { return };
+            while let Some(shared) = self.0.upgrade().filter(|_| !own.is_ended()) {
                 match Admin::new(&shared).clear_parameter(&vhost, SHOVEL, &name).await {
                     Err(AdminError::Unavailable(reason)) => {
                         tracing::warn!(shovel = name, vhost, "cannot delete a completed shovel; retrying: {reason}");

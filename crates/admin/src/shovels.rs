@@ -86,6 +86,10 @@ impl Admin {
 
     /// Removes [`STOPPED`] from a shovel or an upstream. Returns whether it was stopped.
     async fn start_if_stopped(&mut self, vhost: &str, component: &str, name: &str) -> Result<bool, AdminError> {
+        // An outdated definition would replace the current one, or undo its deletion.
+        if self.node.directory().parameters().get(vhost, component, name).is_some_and(|it| it[STOPPED] == true) {
+            self.node.wait_for_metadata().await?;
+        }
         let mut value = self.node.directory().parameters().get(vhost, component, name).cloned().unwrap_or_default();
         let was_stopped = value.as_object_mut().and_then(|fields| fields.remove(STOPPED)) == Some(Value::Bool(true));
         if was_stopped {

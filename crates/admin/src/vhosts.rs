@@ -19,14 +19,14 @@ pub const VHOST_FIELDS: &[&str] =
     &["name", "tracing", "cluster_state", "description", "tags", "default_queue_type", "protected_from_deletion"];
 
 impl Admin {
-    /// Makes a virtual host.
+    /// Creates a virtual host. Returns `false` if it exists.
     ///
     /// # Errors
     /// A name, queue type or description that cannot be. One that is there is no error, and is not changed, as with RabbitMQ.
-    pub async fn add_vhost(&mut self, name: &str, info: VhostInfo) -> Result<(), AdminError> {
+    pub async fn add_vhost(&mut self, name: &str, info: VhostInfo) -> Result<bool, AdminError> {
         check(name, &info)?;
         if self.node.vhost(name).is_some() {
-            return Ok(());
+            return Ok(false);
         }
         if let Some(limit) = self.node.settings().limits.vhosts
             && self.node.directory().vhosts().len() as u64 >= limit
@@ -39,7 +39,7 @@ impl Admin {
         self.vhost_defaults(name)?;
         let create = |admin: &Self| Ok((!admin.has_vhost(name)).then(|| AdminOp::PutVhost(info.clone())));
         if self.modify(name, None, create).await? == Applied::Unchanged {
-            return Ok(());
+            return Ok(false);
         }
         let (component, value) = (VHOST_MAKER.into(), Value::from(self.link.user()).to_string().into());
         self.change(name, AdminOp::SetParameter { component, name: "user".into(), value }).await?;
@@ -49,7 +49,7 @@ impl Admin {
         for change in self.vhost_defaults(name)? {
             self.link.change(change).await?;
         }
-        Ok(())
+        Ok(true)
     }
 
     /// What a new virtual host begins with.

@@ -28,7 +28,7 @@
 //! | 13 | declare the queues of a delayed exchange | id of the first (8), shard (4), name of the exchange |
 //! | 28 | recreate queue | id of the previous queue (8), then as kind 7 |
 //!
-//! Kinds 9 to 12, 14, 15 and 30 are in [`crate::cluster_op`], and only clusters write them; 16 to 27 and 29 are in [`crate::admin_op`]; version 1 had none of
+//! Kinds 9 to 12, 14, 15 and 30 are in [`crate::cluster_op`], and only clusters write them; 16 to 27, 29 and 31 are in [`crate::admin_op`]; version 1 had none of
 //! them. Kinds 32 to 45 are in [`crate::mqtt`].
 //!
 //! Names and keys have one byte of length in front. Arguments are a field table as on the wire: four bytes of length, big-endian,

@@ -296,12 +296,7 @@ async fn keep_running(host: &Arc<dyn Host>, key: &Key, job: &Job, status: &Statu
             Ok(Outcome::Finished) => {
                 tracing::info!(shovel = key.name, vhost = key.vhost, "shovel transfer is completed");
                 if let Some(vhost) = &key.vhost {
-                    // A stop ends the retries, because the name can then belong to another shovel.
-                    tokio::select! {
-                        biased;
-                        () = host.delete(vhost, &key.name) => {}
-                        () = stopped(stop) => {}
-                    }
+                    host.delete(vhost, &key.name).await;
                 }
                 return;
             }

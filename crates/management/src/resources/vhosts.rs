@@ -135,14 +135,13 @@ pub(crate) async fn put(call: &mut Call) -> Outcome {
         default_queue_type: kind.filter(|kind| !matches!(*kind, "" | "undefined")).map(Into::into),
         protected: false,
     };
-    if call.admin.has_vhost(&name) {
+    if !call.admin.add_vhost(&name, info.clone()).await? {
         call.admin.update_vhost(&name, |before| VhostInfo { protected: before.protected, ..info.clone() }).await?;
         if let Some(is_traced) = is_traced {
             call.admin.trace(&name, is_traced).await?;
         }
         return Ok(Answer::Done);
     }
-    call.admin.add_vhost(&name, info).await?;
     grant_to_creator(call, &name).await?;
     if is_traced == Some(true) {
         call.admin.trace(&name, true).await?;

@@ -69,6 +69,8 @@ struct Additions {
     queues: BTreeMap<QueueId, (String, String)>,
     /// By virtual host and topic.
     retained: BTreeMap<(String, String), RetainedMessage>,
+    /// The records that these changes have set or deleted, by virtual host and user.
+    records: BTreeMap<(String, Option<Box<str>>), Option<AdminOp>>,
 }
 
 impl Additions {
@@ -114,7 +116,8 @@ impl Additions {
             Op::UnbindQueue(binding) => self.set_binding(vhost, "queue", binding, false),
             Op::BindExchange(binding) => self.set_binding(vhost, "exchange", binding, true),
             Op::UnbindExchange(binding) => self.set_binding(vhost, "exchange", binding, false),
-            Op::Admin(op) => self.apply_admin(vhost, op.unconditional()),
+            Op::Admin(op) if self.record_change(vhost, op) => self.apply_admin(vhost, op.unconditional()),
+            Op::Admin(_) => {}
             Op::Cluster(op) => {
                 if let ClusterOp::Mqtt(op) = &**op
                     && let Some(change) = op.fenced_change()
@@ -151,6 +154,25 @@ impl Additions {
             "routing_key": binding.routing_key, "arguments": values::object(&binding.arguments),
         });
         self.set("bindings", vhost, &[&item.to_string()], is_bound.then_some(item));
+    }
+
+    /// Tracks the records of users and virtual hosts. Returns `false` for a change whose condition is known to fail.
+    fn record_change(&mut self, vhost: &str, op: &AdminOp) -> bool {
+        let (user, record) = match op.unconditional() {
+            put @ AdminOp::PutUser { name, .. } => (Some(name.clone()), Some(put.clone())),
+            AdminOp::DeleteUser { name } => (Some(name.clone()), None),
+            put @ AdminOp::PutVhost(_) => (None, Some(put.clone())),
+            AdminOp::DeleteVhost => (None, None),
+            _ => return true,
+        };
+        let key = (vhost.to_owned(), user);
+        if let (AdminOp::Conditional { expected, .. }, Some(current)) = (op, self.records.get(&key))
+            && expected.as_deref() != current.as_ref()
+        {
+            return false;
+        }
+        self.records.insert(key, record);
+        true
     }
 
     fn apply_admin(&mut self, vhost: &str, op: &AdminOp) {

@@ -354,7 +354,7 @@ async fn vhosts(admin: &mut Admin, request: &Request) -> Result<Answer, Refusal>
         info
     };
     match request.command.as_str() {
-        "add_vhost" => admin.add_vhost(name()?, described(VhostInfo::default())).await?,
+        "add_vhost" => _ = admin.add_vhost(name()?, described(VhostInfo::default())).await?,
         "update_vhost_metadata" => admin.update_vhost(name()?, described).await?,
         "set_vhost_tags" => {
             let tags = || request.tags().iter().map(|tag| tag.as_str().into()).collect();

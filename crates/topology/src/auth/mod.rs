@@ -139,13 +139,13 @@ impl AccessControl {
         Ok(())
     }
 
-    /// Whether an earlier result of [`Self::user`] still exists. A later user of the same name counts only if it has the same password hash,
-    /// as the users of a snapshot do.
+    /// Whether an earlier result of [`Self::user`] still exists. A later user of the same name counts only if it has the same password hash
+    /// and tags, as the users of a snapshot do.
     #[must_use]
     pub fn still_has(&self, earlier: &User) -> bool {
-        self.users
-            .get(earlier.name())
-            .is_some_and(|it| it.account == earlier.account || it.password() == earlier.password())
+        self.users.get(earlier.name()).is_some_and(|it| {
+            it.account == earlier.account || it.password() == earlier.password() && it.tags() == earlier.tags()
+        })
     }
 
     /// Deletes the user and all its permissions. Its connections are the caller's to close.

@@ -62,7 +62,7 @@ pub(super) const CHANGES: &[(&str, Operation)] = &[
     ("rabbit_vhost:add/1 rabbit_vhost:add/2", |admin, _, args| {
         Box::pin(async move {
             let Some(name) = args[0].as_binary() else { return Ok(None) };
-            outcome(admin.add_vhost(name, VhostInfo::default()).await)
+            outcome(admin.add_vhost(name, VhostInfo::default()).await.map(drop))
         })
     }),
 ];
