@@ -1110,6 +1110,29 @@ fn a_standby_joins_only_when_all_nodes_are_upgraded() {
     eventually("the standby joins", join);
 }
 
+#[test]
+fn a_node_of_an_earlier_release_is_not_admitted_to_a_log_that_it_cannot_read() {
+    let Some(earlier) = std::env::var_os("WARRENMQ_EARLIER_BIN") else {
+        return skipped("no previous release to upgrade from: run `./test previous rust`, or set WARRENMQ_EARLIER_BIN");
+    };
+    let mut cluster =
+        Cluster::start_as("", |number, setup| setup.binary = (number == 2).then(|| earlier.clone().into()));
+    cluster.is_whole();
+    cluster.stop(2);
+    eventually("the node is removed", || cluster.node(0).ctl(&["forget_cluster_node", "c"]).status.success());
+    let mut client = Wire::open(cluster.node(0));
+    client.call(queue_declare("q").with(|m| m.durable = true));
+    eventually("the remaining members have the current level", || {
+        cluster.node(0).ctl(&["pause_queue", "q"]).status.success()
+    });
+    cluster.node(0).ctl_ok(&["add_user", "anna", "secret"]);
+    cluster.lose_disk(2);
+    cluster.begin_to_start(2);
+    eventually("the node is refused", || {
+        (0..2).any(|it| cluster.node(it).log().contains("cannot read this cluster's metadata log"))
+    });
+}
+
 /// The leader of a shard and another of its voters.
 fn majority_of(shard: &Value) -> [usize; 2] {
     let leader = leader_of(shard).expect("it has a leader");
