@@ -27,6 +27,8 @@ const ELECTION_PATIENCE: Duration = Duration::from_secs(5);
 const ELECTION_POLL: Duration = Duration::from_millis(50);
 /// How long the removal of a node waits for the Raft groups. That takes longer only if a new voter is down or has to catch up.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a removal waits for the other nodes to notice that the node has stopped.
+const LINK_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The reason that clients are given, in RabbitMQ's words.
 const MAINTENANCE: &str = "Node was put into maintenance mode";
 /// Queues that are named when a node must not stop: people need to know some, not all.
@@ -139,6 +141,15 @@ impl Admin {
                 "RabbitMQ on node {name} must be stopped with 'rabbitmqctl -n {name} stop_app' before it can be removed"
             )));
         }
+        let deadline = Instant::now() + LINK_REPORT_TIMEOUT;
+        while self.node.peers().is_reached_by_peer(member) {
+            if Instant::now() >= deadline {
+                return Err(AdminError::Refused(format!(
+                    "node {name} is running: this node cannot reach it, but another one does. Repair the network, or stop {name} first"
+                )));
+            }
+            tokio::time::sleep(ELECTION_POLL).await;
+        }
         // A shard cannot change its members without a majority, and a removed node could never return to restore it.
         let membership = self.node.membership();
         let map = membership.shard_map();
@@ -240,8 +251,8 @@ impl Admin {
         tracing::info!("node was revived from maintenance (drain) mode and accepts clients again");
     }
 
-    /// The queues that would lose their quorum if this node stopped, one per line. Only voters that have caught up count towards a
-    /// quorum. Empty on a single node.
+    /// The queues that would lose their quorum if this node stopped, one per line. Only voters that have caught up and are connected
+    /// to a possible leader count towards a quorum. Empty on a single node.
     pub async fn endangered(&mut self) -> Vec<String> {
         self.endangered_rows().await.iter().filter_map(|row| row["reason"].as_str().map(str::to_owned)).collect()
     }
@@ -254,11 +265,14 @@ impl Admin {
         let progress = self.settled_progress().await;
         let is_critical = |group: GroupId| {
             let (configuration, me) = (self.node.membership().configuration(group), self.node.peers().me());
-            let is_unaffected = (self.is_partial() || self.node.peers().is_standby(me))
+            let is_unaffected = (self.is_partial() || self.node.peers().is_standby(me) || configuration.is_empty())
                 && !configuration.voters.contains(&me)
                 && !configuration.outgoing.contains(&me);
             let is_unknown = self.node.groups().view(METADATA).is_none();
-            is_unknown || !is_unaffected && !configuration.quorum(|it| it != me && progress.is_caught_up(group, it))
+            let unusable =
+                configuration.members().into_iter().filter(|it| *it == me || !progress.is_caught_up(group, *it));
+            is_unknown
+                || !is_unaffected && !self.node.peers().has_connected_majority(&configuration, &unusable.collect())
         };
         let node = &self.node.settings().node_name;
         let component = |name: &str, reason: String| {

@@ -329,6 +329,23 @@ fn a_publish_to_a_transient_queue_behind_a_broken_connection_is_answered() {
 }
 
 #[test]
+fn maintenance_commands_consider_a_broken_connection_between_two_nodes() {
+    let Some(network) = Network::new(3) else { return };
+    let cluster = Cluster::start_in(&network);
+    let is_critical = || !cluster.node(2).ctl(&["check_if_node_is_quorum_critical"]).status.success();
+    eventually("the node may stop", || !is_critical());
+    network.cut(0, 1);
+    network.cut(1, 0);
+    eventually("the node has lost its peer", || cluster.status(0).contains("Running Nodes\n\na\nc\n"));
+    eventually("all nodes have all data", || cluster.status(2).matches("has all data").count() == 3);
+    eventually("the third node is critical", is_critical);
+    let (_, failure) = cluster.node(0).ctl_fails(&["forget_cluster_node", "b"]);
+    assert!(failure.contains("but another one does"), "{failure}");
+    network.heal();
+    eventually("the node may stop again", || !is_critical());
+}
+
+#[test]
 fn the_api_of_a_node_without_a_majority_does_not_call_a_queue_missing() {
     let mut cluster = Cluster::start_with(WITH_API);
     let http = Http::of(cluster.node(0));

@@ -351,7 +351,7 @@ impl Peers {
     }
 
     /// Whether a majority of a configuration is running, is not `excluded`, and has links to one of its own nodes.
-    pub(crate) fn has_connected_majority(&self, configuration: &Configuration, excluded: &BTreeSet<MemberId>) -> bool {
+    pub fn has_connected_majority(&self, configuration: &Configuration, excluded: &BTreeSet<MemberId>) -> bool {
         let mut links = Links::default();
         let states = self.states.read();
         let connected = || states.iter().filter(|peer| peer.is_up);
