@@ -16,7 +16,7 @@ use warrenmq_tests::http::{Http, WITH_API};
 use warrenmq_tests::methods::{ack, consume, queue_bind, queue_declare, reject, table, text};
 use warrenmq_tests::node::binary;
 use warrenmq_tests::power::{Failure, environment, shim, skipped};
-use warrenmq_tests::{Node, Setup, Wire, With, eventually, eventually_within};
+use warrenmq_tests::{Node, Setup, Starting, Wire, With, eventually, eventually_within};
 
 /// Twelve shards keep the tests short.
 const FACTOR_3: &str = "cluster.replication_factor = 3\ncluster.shards = 12\n";
@@ -1127,10 +1127,12 @@ fn a_node_of_an_earlier_release_is_not_admitted_to_a_log_that_it_cannot_read() {
     });
     cluster.node(0).ctl_ok(&["add_user", "anna", "secret"]);
     cluster.lose_disk(2);
-    cluster.begin_to_start(2);
+    let refused = Starting::begin(Setup { ready_timeout: Some(Duration::from_secs(120)), ..cluster.setup(2).clone() });
     eventually("the node is refused", || {
         (0..2).any(|it| cluster.node(it).log().contains("cannot read this cluster's metadata log"))
     });
+    eventually("the node stops", || refused.has_ended() || refused.ctl(&["stop"]).0 == 0);
+    assert!(refused.end().is_err(), "the node has not served clients");
 }
 
 /// The leader of a shard and another of its voters.
