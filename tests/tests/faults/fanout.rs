@@ -126,6 +126,10 @@ fn a_catch_up_keeps_its_shared_messages_while_the_leader_is_disconnected() {
     eventually("the node notices the network partition", || !node.ctl(&["check_readiness"]).status.success());
     links.unblock(&[(2, 0), (0, 2), (2, 1), (1, 2)]);
     cluster.is_whole();
-    let (received, stored) = (received_bytes(node), segment_bytes(node));
-    assert!(received < stored + (MESSAGES * BODY_BYTES / 2) as u64, "{received} bytes received, {stored} stored");
+    // A new leader starts a new catch-up, which fetches an incomplete segment again. The limit therefore applies to each catch-up.
+    let log = node.log();
+    let completed = log.lines().filter(|line| line.contains("catch-up has fetched all missing data"));
+    let largest = completed.filter_map(|line| line.split_once("received_bytes=")?.1.parse::<usize>().ok()).max();
+    let largest = largest.expect("a catch-up has completed");
+    assert!(largest < MESSAGES * BODY_BYTES * 3 / 2, "a catch-up received {largest} bytes");
 }
