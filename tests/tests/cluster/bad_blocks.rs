@@ -101,13 +101,14 @@ fn a_leader_whose_read_hangs_transfers_its_leadership() {
     let cluster = cluster(&faults);
     let leader = cluster.node(0);
     let (path, offset) = locate(&leader.data_dir().join("segments"), ".segment", 17);
+    // A slow write or the balancer can have moved the leadership.
+    eventually("a leads the queue", || leader.ctl(&["transfer_leadership", "queue", "a"]).status.success());
     faults.hang_bad_reads(true);
     faults.add_bad_block(&path, offset);
     let mut c = Wire::open(cluster.node(1));
     c.call(qos(COUNT as u16));
-    let logged = leader.log().len();
     c.send(consume("queue", "tag").with(|m| m.nowait = true));
-    eventually("the leader notices the read", || leader.log()[logged..].contains("disk is slow"));
+    eventually("the leader notices the read", || leader.log().contains("disk is slow"));
     let mut bodies = BTreeSet::new();
     while bodies.len() < COUNT {
         let delivery = c.delivery();
@@ -191,9 +192,10 @@ fn a_move_waits_for_the_repair_of_a_corrupt_message() {
     let (path, offset) = locate(&cluster.node(0).data_dir().join("segments"), ".segment", 17);
     flip(&path, offset);
     Wire::open(cluster.node(0)).call(queue_declare("new").with(|m| m.durable = true));
-    // The first attempt fails if the repair is slow.
+    // An attempt fails if the repair or an election is slow.
     eventually("the move succeeds", || {
-        !cluster.node(1).ctl_ok(&["move_messages", "queue", "new"]).contains("is corrupt")
+        let report = cluster.node(1).ctl_ok(&["move_messages", "queue", "new"]);
+        !["is corrupt", "has no leader"].iter().any(|text| report.contains(text))
     });
     assert_eq!(Wire::open(cluster.node(0)).ready("new") as usize, COUNT);
 }

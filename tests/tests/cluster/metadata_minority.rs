@@ -86,6 +86,8 @@ fn a_move_removes_no_message_without_the_majority() {
     let action = json!({"action": "move", "filter": {}, "to": {"exchange": "", "routing_key": "events"}});
     assert_eq!(http.ask("POST", "/api/queues/%2F/source/messages/actions", &action.to_string()).status, 200);
     assert_eq!(http.get("/api/message-actions")[0]["state"], "running");
+    // The action starts with a metadata barrier, which this later change follows.
+    minority.cluster.node(leader).ctl_ok(&["add_user", "barrier", "p"]);
     minority.kill_others();
     set_watermark(&minority.cluster, "0.6");
     let is_stored = || shards(minority.cluster.node(leader)).iter().any(|shard| shard["bytes"] != 0);

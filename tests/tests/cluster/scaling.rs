@@ -523,10 +523,12 @@ fn a_shard_with_a_frozen_and_a_stopped_voter_is_reported_and_gets_no_new_queues(
     let problems = String::from_utf8_lossy(&node.ctl(&["problems"]).stdout).into_owned();
     let mut suffixes = problems.split("recover_shard ").skip(1);
     let shard = suffixes.find_map(|it| it.split_whitespace().next()?.parse::<u32>().ok()).expect("a shard is named");
-    let (_, refusal) = node.ctl_fails(&["recover_shard", &shard.to_string()]);
-    for text in [problems, refusal] {
-        assert!(text.contains("first stop each node with a frozen disk"), "{text}");
-    }
+    let remedy = "first stop each node with a frozen disk";
+    assert!(problems.contains(remedy), "{problems}");
+    // The refusal has another cause during a metadata election.
+    eventually("the refusal names the remedy", || {
+        node.ctl_fails(&["recover_shard", &shard.to_string()]).1.contains(remedy)
+    });
     // The command names this cause only after all other shards have moved.
     eventually_within(FROZEN_TIMEOUT, "only the blocked shards remain", || {
         node.ctl_fails(&["shrink", stopped, "--timeout", "30"]).1.contains(&cause)

@@ -105,6 +105,8 @@ fn a_follower_answers_with_what_the_leader_has_taken() {
     let cluster = Cluster::start_with(&format!("{WITH_STREAMS}message_log.sync_delay = 20\n"));
     let [mut at_leader, mut at_follower] = [0, 2].map(|node| StreamClient::open(cluster.node(node)));
     at_leader.create("s");
+    // The balancer can otherwise move the shard during the test.
+    eventually("a leads the stream", || cluster.node(0).ctl(&["transfer_leadership", "s", "a"]).status.success());
     at_leader.publisher(1, "p", "s");
     for number in 1..=5 {
         at_leader.publish(1, &[(number, "m")]);
@@ -157,12 +159,14 @@ fn a_current_follower_exports_its_own_replica() {
             !node.ctl(&["export_stream", "s", "--local", "--from", "9"]).stdout.is_empty()
         });
     }
-    let before = links.sent_bytes();
-    for node in cluster.nodes() {
-        assert_eq!(node.ctl_ok(&["export_stream", "s"]).lines().count(), 10);
-    }
-    let sent = links.sent_bytes() - before;
-    assert!(sent < 10 * MESSAGE_BYTES, "the nodes sent {sent} bytes");
+    // A follower fetches a page from another replica during an election, or if its own read is slow.
+    eventually("the exports use the local replicas", || {
+        let before = links.sent_bytes();
+        for node in cluster.nodes() {
+            assert_eq!(node.ctl_ok(&["export_stream", "s"]).lines().count(), 10);
+        }
+        links.sent_bytes() - before < 10 * MESSAGE_BYTES
+    });
 }
 
 #[test]

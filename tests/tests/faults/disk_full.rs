@@ -526,7 +526,7 @@ fn a_stream_waits_for_a_disk_that_is_full_to_the_last_byte_and_keeps_every_offse
         disk.fill(0);
         publisher.publish_until_blocked(1000);
         publisher.stays_blocked();
-        assert!(node.log().contains("stream cannot grow"), "{}", node.log());
+        eventually("the node logs the cause", || node.log().contains("stream cannot grow"));
         read_stream(&node, 10);
         assert_export_reports_unwritten_messages(&node);
         if is_killed {

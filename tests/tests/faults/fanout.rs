@@ -50,8 +50,8 @@ fn await_compaction(node: &Node) {
     // The backlog was written to the first few files.
     let has_left = |number: u32| !node.data_dir().join(format!("log/{number:020}.log")).exists();
     eventually("the backlog leaves the log", || (1..=8).all(has_left));
-    let bytes = segment_bytes(node);
-    assert!(bytes > 0 && bytes < STORED_BYTES * 5 / 4, "{bytes} bytes in segments");
+    // A lagging node can have copied some of the traffic, which a later compaction removes.
+    eventually("the segments store each message once", || (1..STORED_BYTES * 5 / 4).contains(&segment_bytes(node)));
 }
 
 fn segment_bytes(node: &Node) -> u64 {
