@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use admin::{Admin, AdminError, Administration, answer_others};
+use cluster::Configuration;
 use node::{Node, Settings};
 use replication::{JoinError, MAX_QUEUED_REQUESTS, StartError};
 use runtime::abort_on_panic;
@@ -230,22 +231,25 @@ impl Broker {
         } else {
             Some(
                 "the other running nodes would not be a majority without this one, so nothing was changed. Run start_app, and \
-                 start the nodes that are down or remove them with forget_cluster_node. A node with a frozen disk counts as down",
+                 start the nodes that are down or remove them with forget_cluster_node. A node with a frozen disk counts as down. \
+                 The other nodes must also reach each other",
             )
         }
     }
 
-    /// Whether most of the other voters are connected and have no frozen disk, in every Raft group of this node.
+    /// Whether most of the other voters have no frozen disk, and are connected to this node and to a possible leader, in every Raft
+    /// group of this node.
     fn has_majority_without_this_node(&self) -> bool {
         let peers = self.node.peers();
         let connected = self.node.groups().writable_peers();
         let groups = self.node.groups().ids();
         self.is_last_member()
             || groups.filter_map(|group| self.node.groups().view(group)).all(|view| {
-                let others = || view.configuration.voters.iter().filter(|&&voter| voter != peers.me());
+                let others = || view.configuration.voters.iter().copied().filter(|&voter| voter != peers.me());
+                let unusable = others().filter(|voter| !connected.contains(voter)).collect();
                 // A node that has not received a group cannot be one of its voters.
                 view.configuration.is_empty()
-                    || 2 * others().filter(|voter| connected.contains(voter)).count() > others().count()
+                    || peers.has_connected_majority(&Configuration::of_voters(others()), &unusable)
             })
     }
 

@@ -341,7 +341,11 @@ fn maintenance_commands_consider_a_broken_connection_between_two_nodes() {
     eventually("the third node is critical", is_critical);
     let (_, failure) = cluster.node(0).ctl_fails(&["forget_cluster_node", "b"]);
     assert!(failure.contains("but another one does"), "{failure}");
+    cluster.node(2).ctl_ok(&["stop_app"]);
+    let (_, failure) = cluster.node(2).ctl_fails(&["reset"]);
+    assert!(failure.contains("nothing was changed"), "{failure}");
     network.heal();
+    cluster.node(2).ctl_ok(&["start_app"]);
     eventually("the node may stop again", || !is_critical());
 }
 
