@@ -537,3 +537,29 @@ fn a_new_node_joins_although_its_list_lacks_the_metadata_leader() {
     }
     warrenmq_tests::Node::start_as(setup).ctl_ok(&["await_online_nodes", "4"]);
 }
+
+#[test]
+fn members_with_the_same_name_are_reported_and_stay_connected() {
+    let setup = |name: &str, address: &str| Setup {
+        arguments: ["--node-name", name, "--cluster-listen", address].map(Into::into).into(),
+        environment: vec![("RABBITMQ_ERLANG_COOKIE".into(), "XNSAFQUYWKZPLMDJRHTV".into())],
+        ..Setup::default()
+    };
+    let addresses = [(); 3].map(|()| free_address().to_string());
+    let [mut a, b, mut c] =
+        [0, 1, 2].map(|at| Node::start_as(setup(["a@one", "b@two", "c@three"][at], &addresses[at])));
+    [&b, &c].into_iter().for_each(|node| join(node, &addresses[0]));
+    are_complete(&a, &["a@one", "b@two", "c@three"]);
+    let is_reported =
+        |node: &Node| String::from_utf8_lossy(&node.ctl(&["problems"]).stdout).contains("have the name b");
+    // After the first restart, the other nodes connect because they know the address under the old name.
+    for _ in 0..2 {
+        c.restart_as(setup("b@two", &addresses[2])).expect("the node starts");
+        [&a, &b, &c].into_iter().for_each(|node| eventually("the name is reported", || is_reported(node)));
+    }
+    are_complete(&b, &["a@one", "b@two", "b@two"]);
+    a.kill();
+    fill(&b, "q", 1);
+    c.restart_as(setup("c@three", &addresses[2])).expect("the node starts");
+    eventually("the problem has ended", || !is_reported(&b));
+}

@@ -218,6 +218,8 @@ impl Admin {
                 problems.push(voting_standby(&node.name));
             }
         }
+        let namesakes = nodes.chunk_by(|one, other| one.name == other.name).filter(|nodes| nodes.len() > 1);
+        problems.extend(namesakes.map(|nodes| duplicate_name(&nodes[0].name, nodes.len())));
         let placement = self.placement();
         let warnings = placement["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str);
         problems.extend(warnings.map(|warning| Problem {
@@ -338,6 +340,20 @@ fn node_down(node: &str, has_quorum: bool) -> Problem {
         title: format!("Node {node} is down"),
         cause: "The node is stopped, or a network partition separates it from this node".to_owned(),
         next_step,
+        since_ms: None,
+        weight: 0,
+    }
+}
+
+fn duplicate_name(node: &str, count: usize) -> Problem {
+    Problem {
+        kind: "duplicate_node_name",
+        severity: Severity::Critical,
+        object: ("node", None, node.to_owned()),
+        title: format!("{count} members have the name {node}"),
+        cause: "A member was restarted under the name of another one. Commands cannot tell them apart, and some nodes may not connect"
+            .to_owned(),
+        next_step: "Restart the renamed node with a unique name. Keep its data directory".to_owned(),
         since_ms: None,
         weight: 0,
     }

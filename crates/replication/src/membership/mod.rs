@@ -244,7 +244,14 @@ impl Membership {
         // A configured address overrides the one that a node announces.
         let configured = self.peers.settings().peers.iter();
         neighbours.extend(configured.map(|(name, address)| (name.as_str().into(), address.as_str().into())));
-        neighbours.remove(self.peers.settings().name.as_str());
+        let own = self.peers.own_record();
+        neighbours.remove(&own.name);
+        // A member can be restarted under the name of another one. The two still need their connection.
+        if nodes.get(&self.peers.me().raw()) == Some(&own) {
+            let mut namesakes = nodes.values().filter(|node| node.name == own.name && node.address != own.address);
+            let namesake = namesakes.find(|node| !node.address.is_empty() && !superseded.contains(&node.address));
+            neighbours.extend(namesake.map(|node| (own.name, node.address.clone())));
+        }
         neighbours
     }
 
