@@ -138,8 +138,6 @@ pub(crate) struct ReplicatedMetadata {
     has_gaps: bool,
     /// No later entry has deleted a user or a virtual host. A snapshot counts as such an entry.
     last_deletion: Index,
-    /// This process has applied an [`AdminOp::Conditional`], which earlier releases cannot decode.
-    has_conditional_changes: bool,
 }
 
 /// The state on its way from or to another node.
@@ -203,7 +201,6 @@ impl ReplicatedMetadata {
             applied_early: Index(0),
             has_gaps: false,
             last_deletion: saved,
-            has_conditional_changes: false,
             has_unpublished_removal: false,
         }
     }
@@ -520,7 +517,6 @@ impl ReplicatedMetadata {
     fn apply(&mut self, change: &Change, id: QueueId, cause: Cause<'_>) -> Result<Applied, Exception> {
         match &change.op {
             Op::Admin(op) => {
-                self.has_conditional_changes |= matches!(**op, AdminOp::Conditional { .. });
                 let (applied, side_effects) = admin::apply(self.shards.directory(), &change.vhost, op)?;
                 if let AdminOp::SetParameter { component, name, .. } | AdminOp::ClearParameter { component, name, .. } =
                     &**op

@@ -18,8 +18,13 @@ fn mixed_cluster() -> Option<Cluster> {
         skipped("no previous release to upgrade from: run `./test previous rust`, or set WARRENMQ_EARLIER_BIN");
         return None;
     };
-    let cluster = Cluster::start_as("", |number, setup| setup.binary = (number == 2).then(|| earlier.clone().into()));
-    cluster.is_whole();
+    let mut cluster = Cluster::start_as("", |_, setup| setup.binary = Some(earlier.clone().into()));
+    for number in 0..2 {
+        cluster.stop(number);
+        cluster.upgrade(number);
+        cluster.start_one(number);
+        cluster.is_whole();
+    }
     Some(cluster)
 }
 

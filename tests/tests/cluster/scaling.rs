@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io::Read as _;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use amq_protocol::protocol::confirm;
 use amq_protocol::types::AMQPValue;
@@ -1113,26 +1113,40 @@ fn a_standby_joins_only_when_all_nodes_are_upgraded() {
 }
 
 #[test]
-fn a_node_of_an_earlier_release_is_not_admitted_to_a_log_that_it_cannot_read() {
+fn a_node_of_an_earlier_release_is_admitted_only_beside_a_member_of_that_release() {
     let Some(earlier) = std::env::var_os("WARRENMQ_EARLIER_BIN") else {
         return skipped("no previous release to upgrade from: run `./test previous rust`, or set WARRENMQ_EARLIER_BIN");
     };
-    let mut cluster =
-        Cluster::start_as("", |number, setup| setup.binary = (number == 2).then(|| earlier.clone().into()));
+    let mut cluster = Cluster::start_as("", |_, setup| setup.binary = Some(earlier.clone().into()));
+    let upgrade = |cluster: &mut Cluster, number| {
+        cluster.is_whole();
+        cluster.stop(number);
+        cluster.upgrade(number);
+        cluster.start_one(number);
+    };
+    (0..2).for_each(|number| upgrade(&mut cluster, number));
     cluster.is_whole();
-    cluster.stop(2);
-    eventually("the node is removed", || cluster.node(0).ctl(&["forget_cluster_node", "c"]).status.success());
+    cluster.lose_disk(2);
+    cluster.start_one(2);
+    upgrade(&mut cluster, 2);
+    cluster.is_whole();
+
+    cluster.lose_disk(2);
+    let (binary, ready_timeout) = (Some(earlier.into()), Some(Duration::from_secs(120)));
+    let config = Some("vm_memory_high_watermark.absolute = 1MB\n".to_owned());
+    let refused = Starting::begin(Setup { binary, ready_timeout, config, ..cluster.setup(2).clone() });
+    eventually("the node is refused", || {
+        (0..2).any(|it| cluster.node(it).log().contains("it runs an earlier release than all members"))
+    });
+    // Neither its release nor its memory alarm restricts the cluster.
     let mut client = Wire::open(cluster.node(0));
     client.call(queue_declare("q").with(|m| m.durable = true));
-    eventually("the remaining members have the current level", || {
-        cluster.node(0).ctl(&["pause_queue", "q"]).status.success()
-    });
-    cluster.node(0).ctl_ok(&["add_user", "anna", "secret"]);
-    cluster.lose_disk(2);
-    let refused = Starting::begin(Setup { ready_timeout: Some(Duration::from_secs(120)), ..cluster.setup(2).clone() });
-    eventually("the node is refused", || {
-        (0..2).any(|it| cluster.node(it).log().contains("cannot read this cluster's metadata log"))
-    });
+    cluster.node(0).ctl_ok(&["pause_queue", "q"]);
+    let started = Instant::now();
+    while started.elapsed() < Duration::from_secs(2) {
+        cluster.node(0).ctl_ok(&["check_alarms"]);
+        publish_to_all(cluster.node(0), 1, "first");
+    }
     eventually("the node stops", || refused.has_ended() || refused.ctl(&["stop"]).0 == 0);
     assert!(refused.end().is_err(), "the node has not served clients");
 }

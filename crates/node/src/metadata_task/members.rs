@@ -206,8 +206,9 @@ impl ReplicatedMetadata {
         if !(is_upgraded || stored.shards.is_empty() && stored.standbys.is_empty()) {
             return Err("its release does not support this cluster's shard placement; upgrade it first".to_owned());
         }
-        if self.has_conditional_changes && !self.peers.peer_supports(member, FeatureLevel::CONDITIONAL_CHANGES) {
-            return Err("its release cannot read this cluster's metadata log; upgrade it first".to_owned());
+        // It could not decode the logs, or would apply policies differently and drop messages.
+        if self.peers.is_below_all_members(member) {
+            return Err("it runs an earlier release than all members; upgrade it first".to_owned());
         }
         let outgrows_factor = self.state.nodes.len() <= DEFAULT_REPLICATION_FACTOR && size > DEFAULT_REPLICATION_FACTOR;
         if outgrows_factor && is_upgraded && !self.peers.has_member_known_below(level) {

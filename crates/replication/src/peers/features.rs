@@ -42,6 +42,12 @@ impl Peers {
         nodes.keys().any(|member| *member != self.me.raw() && known.is_below(*member, level))
     }
 
+    /// Whether a node has a lower level than every member. The cluster may then use features that the node lacks.
+    pub fn is_below_all_members(&self, node: MemberId) -> bool {
+        let level = self.levels.known.read().of(node.raw());
+        level < FeatureLevel::CURRENT && !self.has_member_known_below(FeatureLevel(level.0 + 1))
+    }
+
     /// The name of a member that is not known to have this level.
     pub fn member_below(&self, level: FeatureLevel) -> Option<Box<str>> {
         let nodes = self.members.read();

@@ -327,9 +327,16 @@ impl Peers {
         states.iter().find(|it| it.member == member && it.is_up && it.incarnation != 0).map(|it| it.incarnation)
     }
 
-    /// The union of the connected nodes' resource alarms.
+    /// The union of the connected nodes' resource alarms. A node that the cluster refuses stays connected, and does not count.
     pub fn alarms_of_others(&self) -> u8 {
-        self.states.read().iter().filter(|peer| peer.is_up).fold(0, |all, peer| all | peer.alarms)
+        let with_alarm: Vec<_> = (self.states.read().iter().filter(|peer| peer.is_up && peer.alarms != 0))
+            .map(|peer| (peer.member, peer.has_data, peer.alarms))
+            .collect();
+        // A removed node can still be a voter.
+        let counted = with_alarm
+            .into_iter()
+            .filter(|(member, has_data, _)| *has_data || self.members.read().contains_key(&member.raw()));
+        counted.fold(0, |all, (.., alarms)| all | alarms)
     }
 
     /// Records which nodes have the frozen disk alarm. `alarm` is the bit by which a peer reports it. Call it periodically.

@@ -38,15 +38,17 @@ impl KnownLevels {
     }
 
     /// The lowest level of the members and the connected nodes. A connected node counts because this node may not have applied its
-    /// membership yet. One below `admission_level` does not, because it stays connected while the cluster refuses it.
+    /// membership yet. A refused node stays connected, and does not count. That is one below `admission_level`, or any earlier release
+    /// after all members have been upgraded.
     pub(crate) fn lowest(
         &self,
         members: impl Iterator<Item = u64>,
         connected: &[u64],
         admission_level: FeatureLevel,
     ) -> FeatureLevel {
-        let joining = connected.iter().map(|node| self.of(*node)).filter(|level| *level >= admission_level);
-        members.map(|member| self.of(member)).chain(joining).fold(FeatureLevel::CURRENT, Ord::min)
+        let of_members = members.map(|member| self.of(member)).fold(FeatureLevel::CURRENT, Ord::min);
+        let is_admitted = |level: &FeatureLevel| *level >= admission_level && of_members < FeatureLevel::CURRENT;
+        connected.iter().map(|node| self.of(*node)).filter(is_admitted).fold(of_members, Ord::min)
     }
 
     pub(crate) fn list(&self) -> Vec<(u64, FeatureLevel)> {
@@ -149,8 +151,10 @@ mod tests {
         let (mut known, required) = (KnownLevels::default(), FeatureLevel::PARTIAL_REPLICATION);
         known.update(1, FeatureLevel::CURRENT, &[], |_| true);
         known.update(2, FeatureLevel::STREAMS, &[], |_| true);
-        assert_eq!(known.lowest([1].into_iter(), &[1, 2], required), FeatureLevel::CURRENT);
-        assert_eq!(known.lowest([1].into_iter(), &[1, 2], FeatureLevel::BASE), FeatureLevel::STREAMS);
+        known.update(3, required, &[], |_| true);
+        assert_eq!(known.lowest([1].into_iter(), &[1, 2], FeatureLevel::BASE), FeatureLevel::CURRENT);
+        assert_eq!(known.lowest([1, 3].into_iter(), &[1, 2], required), required);
+        assert_eq!(known.lowest([1, 3].into_iter(), &[1, 2], FeatureLevel::BASE), FeatureLevel::STREAMS);
         assert_eq!(known.lowest([1, 2].into_iter(), &[1], required), FeatureLevel::STREAMS);
     }
 
