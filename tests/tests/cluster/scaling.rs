@@ -1026,6 +1026,22 @@ fn a_member_becomes_a_standby_only_when_its_shards_have_moved() {
 }
 
 #[test]
+fn a_member_becomes_a_standby_only_while_the_other_voters_run() {
+    let mut cluster = Cluster::start_many(&vec![String::new(); 4], |_| ());
+    await_placement(cluster.node(0), "abcd", 4);
+    cluster.stop(1);
+    cluster.stop(3);
+    cluster.configure(3, "cluster.standby = true");
+    cluster.start_one(3);
+    let started = Instant::now();
+    while started.elapsed() < Duration::from_secs(4) {
+        assert!(!cluster.status(0).contains("Standby: d"));
+    }
+    cluster.start_one(1);
+    eventually("d is a standby", || cluster.status(0).contains("Standby: d"));
+}
+
+#[test]
 fn a_standby_that_must_keep_its_votes_gets_no_shovels_and_leads_nothing() {
     let mut cluster = start(3, "");
     cluster.stop(2);

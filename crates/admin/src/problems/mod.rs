@@ -318,8 +318,8 @@ fn voting_standby(node: &str) -> Problem {
         severity: Severity::Warning,
         object: ("node", None, node.to_owned()),
         title: format!("Node {node} has cluster.standby, but still votes"),
-        cause: "A member becomes a standby only if three other voters remain and its shards have moved to them. Until then, \
-                confirms can wait for it, and it serves no clients"
+        cause: "A member becomes a standby only if three other voters remain, all of them run, and its shards have moved to them. \
+                Until then, confirms can wait for it, and it serves no clients"
             .to_owned(),
         next_step: "Follow the moves with list_shards. If they cannot complete, add a node or disk space, or restart this node \
                     without cluster.standby".to_owned(),
