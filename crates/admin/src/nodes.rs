@@ -134,7 +134,8 @@ impl Admin {
     pub async fn forget_node(&mut self, name: &str) -> Result<(), AdminError> {
         let nodes = self.node.membership().nodes();
         let not_there = "{:not_a_cluster_node, 'The node selected is not in the cluster.'}";
-        let found = nodes.into_iter().find(|node| node.name == name);
+        // Two members can have the same name.
+        let found = nodes.into_iter().filter(|node| node.name == name).min_by_key(|node| node.is_running);
         let ClusterNode { member, is_running, .. } = found.ok_or_else(|| AdminError::NotFound(not_there.to_owned()))?;
         if is_running {
             return Err(AdminError::Refused(format!(

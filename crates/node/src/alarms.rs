@@ -420,8 +420,8 @@ impl Alarms {
         let peers = self.shards.peers();
         let rooms = peers.room_for_moves(self.settings.disk_free_limit_bytes.bytes());
         // The last report of a node that is down no longer applies.
-        let connected = peers.connected();
-        let stores = |member| member == peers.me() || connected.contains(&member) && !peers.is_standby(member);
+        let connected = peers.connected_without_standbys();
+        let stores = |member| member == peers.me() || connected.contains(&member);
         let rooms = rooms.into_iter().filter(|(member, _)| stores(*member)).map(|(_, room)| room);
         let room = rooms.fold(self.settings.memory_high_watermark_bytes.bytes(), u64::min);
         let is_short = is_memory_near || self.block_publishers();

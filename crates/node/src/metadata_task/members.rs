@@ -262,6 +262,6 @@ impl ReplicatedMetadata {
             self.apply_placement();
         }
         self.has_unpublished_removal = false;
-        self.shards.membership().set_nodes(&self.state.nodes);
+        self.shards.membership().set_nodes(&self.state.nodes, &self.state.forgotten);
     }
 }

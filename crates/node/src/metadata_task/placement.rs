@@ -151,17 +151,14 @@ impl ReplicatedMetadata {
         if let Some(&member) = self.members_with_changed_standby_setting(false).first() {
             return Some(NodeFlag::Standby.set(member, false));
         }
-        // A member that is down cannot take over the votes.
-        let (connected, standbys) = (self.peers.connected(), &self.placement.stored.standbys);
-        let is_down = |member: &MemberId| *member != self.peers.me() && !connected.contains(member);
-        if self.peers.members().iter().any(|member| is_down(member) && !standbys.contains(member)) {
-            return None;
-        }
         let is_listed = |member: MemberId| {
             let records = self.placement.stored.shards.values();
             records.flat_map(|it| [&it.founders, &it.replicas, &it.next, &it.target]).any(|list| list.contains(&member))
         };
         let member = future_standbys.iter().copied().find(|member| !is_listed(*member))?;
-        Some(NodeFlag::Standby.set(member, true))
+        // A member that is down or has a frozen disk cannot take over the votes.
+        let (writable, standbys) = (self.shards.groups().writable_peers(), &self.placement.stored.standbys);
+        let is_ready = |it: &MemberId| *it == self.peers.me() || writable.contains(it) || standbys.contains(it);
+        self.peers.members().iter().all(is_ready).then(|| NodeFlag::Standby.set(member, true))
     }
 }

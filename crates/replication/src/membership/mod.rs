@@ -191,8 +191,8 @@ impl Membership {
         self.peers.settings().is_standby && self.formation.former_ids().is_empty()
     }
 
-    /// Takes the members from the applied metadata.
-    pub fn set_nodes(&self, nodes: &BTreeMap<u64, NodeRecord>) {
+    /// Takes the members and the removed members from the applied metadata.
+    pub fn set_nodes(&self, nodes: &BTreeMap<u64, NodeRecord>, removed: &BTreeSet<u64>) {
         let me = self.peers.me().raw();
         if nodes.get(&me) != Some(&self.peers.own_record()) {
             let others = nodes.iter().filter(|(member, _)| **member != me);
@@ -202,7 +202,7 @@ impl Membership {
             let former = nodes.get(&me).filter(|_| !superseded.is_empty()).map(|node| node.address.clone());
             self.addresses.write().superseded.extend(superseded.into_iter().chain(former));
         }
-        self.peers.set_members(nodes);
+        self.peers.set_members(nodes, removed);
         self.addresses
             .write()
             .awaited_replacements
@@ -309,11 +309,13 @@ impl Membership {
                 && !is_member(name)
                 && !self.former_members.read().iter().any(|former| is_name_of(former, recipient))
         };
-        let neighbours = self.neighbours().into_iter().map(|(name, address)| {
+        let (NodeRecord { name, address }, mut neighbours) = (self.peers.own_record(), self.neighbours());
+        // A namesake would replace this node in the recipient's list.
+        neighbours.remove(&name);
+        let neighbours = neighbours.into_iter().map(|(name, address)| {
             let address = if is_non_member(&name) { Box::default() } else { address };
             (name, address)
         });
-        let NodeRecord { name, address } = self.peers.own_record();
         let nodes = std::iter::once((name, address)).chain(neighbours);
         NodeMessage::Nodes(nodes.filter(|(_, address)| address.len() <= MAX_ADDRESS_BYTES).take(MAX_NODES).collect())
     }

@@ -160,7 +160,9 @@ impl RestartGuard {
     /// Whether a node with the member's name has connected under another ID, because it has lost its disk.
     fn is_replaced(&self, member: MemberId, formation: &StoredFormation) -> bool {
         let name = self.name_of(member, formation);
-        self.peers.list().iter().any(|peer| peer.is_up && peer.member != member && peer.name == name)
+        // Another member can have the same name.
+        let is_new = |node: MemberId| node != member && self.peers.member_name(node).is_none();
+        self.peers.list().iter().any(|peer| peer.is_up && peer.name == name && is_new(peer.member))
     }
 
     fn name_of(&self, member: MemberId, formation: &StoredFormation) -> String {

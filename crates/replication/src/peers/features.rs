@@ -129,11 +129,14 @@ impl Peers {
     pub(super) fn update_common_level(&self) {
         let connected: Vec<u64> =
             self.states.read().iter().filter(|peer| peer.has_announced()).map(|peer| peer.member.raw()).collect();
+        let removed: Vec<u64> = connected.iter().copied().filter(|node| self.removed.read().contains(node)).collect();
         let nodes = self.members.read();
         // The write lock orders concurrent updates.
         let known = self.levels.known.write();
-        let members = nodes.keys().copied().filter(|member| *member != self.me.raw());
         let admission_level = FeatureLevel(self.admission_level.load(Ordering::Acquire));
+        // A removed member votes until its groups have changed their configurations.
+        let leaving = removed.into_iter().filter(|node| known.of(*node) >= admission_level);
+        let members = nodes.keys().copied().filter(|member| *member != self.me.raw()).chain(leaving);
         let own = if nodes.is_empty() { FeatureLevel::BASE } else { FeatureLevel::CURRENT };
         let lowest = known.lowest(members, &connected, admission_level).min(own);
         self.common_level.store(lowest.0, Ordering::Release);

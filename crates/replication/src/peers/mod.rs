@@ -110,6 +110,8 @@ pub struct Peers {
     states: RwLock<Vec<PeerState>>,
     /// The members by raw ID, from the applied metadata. Empty until that is known. Locked before `levels`.
     members: RwLock<BTreeMap<u64, NodeRecord>>,
+    /// The raw IDs of the removed members, from the applied metadata.
+    removed: RwLock<BTreeSet<u64>>,
     /// The members that the applied metadata lists as standbys.
     standbys: RwLock<BTreeSet<MemberId>>,
     /// The feature levels of the other nodes.
@@ -166,6 +168,7 @@ impl Peers {
             links: RwLock::default(),
             states: RwLock::default(),
             members: RwLock::default(),
+            removed: RwLock::default(),
             standbys: RwLock::default(),
             levels: Arc::new(StoredLevels::load(snapshots)),
             common_level: AtomicU8::new(0),
@@ -294,14 +297,35 @@ impl Peers {
 
     /// The connected nodes that can have clients.
     pub fn connected_without_standbys(&self) -> Vec<MemberId> {
-        self.connected().into_iter().filter(|member| !self.is_standby(*member)).collect()
+        self.connected_in_cluster().into_iter().filter(|member| !self.is_standby(*member)).collect()
+    }
+
+    /// The connected nodes that are or were members. A removed member can still be a voter.
+    pub fn connected_in_cluster(&self) -> Vec<MemberId> {
+        let (mut connected, unadmitted) = (self.connected(), self.unadmitted());
+        connected.retain(|member| !unadmitted.contains(member));
+        connected
+    }
+
+    /// The connected nodes that the cluster has never admitted. A refused node stays connected, and must not affect the members.
+    fn unadmitted(&self) -> Vec<MemberId> {
+        // A node with data was admitted, even if this node has not applied that yet.
+        let mut nodes: Vec<MemberId> =
+            self.states.read().iter().filter(|peer| peer.is_up && !peer.has_data).map(|peer| peer.member).collect();
+        nodes.retain(|node| {
+            let members = self.members.read();
+            !members.is_empty() && !members.contains_key(&node.raw())
+        });
+        nodes.retain(|node| !self.removed.read().contains(&node.raw()));
+        nodes
     }
 
     pub(crate) fn member_records(&self) -> RwLockReadGuard<'_, BTreeMap<u64, NodeRecord>> {
         self.members.read()
     }
 
-    pub(crate) fn set_members(&self, members: &BTreeMap<u64, NodeRecord>) {
+    pub(crate) fn set_members(&self, members: &BTreeMap<u64, NodeRecord>, removed: &BTreeSet<u64>) {
+        self.removed.write().clone_from(removed);
         self.members.write().clone_from(members);
         self.update_common_level();
     }
@@ -327,16 +351,12 @@ impl Peers {
         states.iter().find(|it| it.member == member && it.is_up && it.incarnation != 0).map(|it| it.incarnation)
     }
 
-    /// The union of the connected nodes' resource alarms. A node that the cluster refuses stays connected, and does not count.
+    /// The union of the resource alarms of the [connected nodes of the cluster](Self::connected_in_cluster).
     pub fn alarms_of_others(&self) -> u8 {
-        let with_alarm: Vec<_> = (self.states.read().iter().filter(|peer| peer.is_up && peer.alarms != 0))
-            .map(|peer| (peer.member, peer.has_data, peer.alarms))
-            .collect();
-        // A removed node can still be a voter.
-        let counted = with_alarm
-            .into_iter()
-            .filter(|(member, has_data, _)| *has_data || self.members.read().contains_key(&member.raw()));
-        counted.fold(0, |all, (.., alarms)| all | alarms)
+        let unadmitted = self.unadmitted();
+        let states = self.states.read();
+        let counted = states.iter().filter(|peer| peer.is_up && !unadmitted.contains(&peer.member));
+        counted.fold(0, |all, peer| all | peer.alarms)
     }
 
     /// Records which nodes have the frozen disk alarm. `alarm` is the bit by which a peer reports it. Call it periodically.
@@ -401,9 +421,9 @@ impl Peers {
 
     /// The network round-trip time to the farthest connected node that is no standby, in milliseconds.
     pub fn round_trip_ms(&self) -> u64 {
-        let standbys = self.standbys.read().clone();
+        let counted = self.connected_without_standbys();
         let states = self.states.read();
-        let connected = states.iter().filter(|peer| peer.is_up && !standbys.contains(&peer.member));
+        let connected = states.iter().filter(|peer| counted.contains(&peer.member));
         connected.map(|peer| peer.round_trips.network_ms()).max().unwrap_or(0)
     }
 

@@ -271,7 +271,7 @@ impl Transfers {
             return;
         }
         let can_fetch = |member: &MemberId| state.context.peers().peer_supports(*member, FeatureLevel::LARGE_CLUSTERS);
-        let is_incremental = state.context.peers().connected().iter().all(can_fetch);
+        let is_incremental = state.context.peers().connected_in_cluster().iter().all(can_fetch);
         // A full transfer reads the current locations, and would omit the messages of a file that is released or missing.
         if !is_incremental && (state.is_moving() || state.report_missing_files()) {
             return;
