@@ -1033,12 +1033,13 @@ fn a_member_becomes_a_standby_only_while_the_other_voters_run() {
     cluster.stop(3);
     cluster.configure(3, "cluster.standby = true");
     cluster.start_one(3);
+    let is_standby = |cluster: &Cluster| cluster.node(0).ctl_ok(&["cluster_status"]).contains("Standby: d");
     let started = Instant::now();
     while started.elapsed() < Duration::from_secs(4) {
-        assert!(!cluster.status(0).contains("Standby: d"));
+        assert!(!is_standby(&cluster));
     }
     cluster.start_one(1);
-    eventually("d is a standby", || cluster.status(0).contains("Standby: d"));
+    eventually("d is a standby", || is_standby(&cluster));
 }
 
 #[test]
