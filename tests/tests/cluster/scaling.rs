@@ -1168,6 +1168,58 @@ fn a_node_of_an_earlier_release_is_admitted_only_beside_a_member_of_that_release
     assert!(refused.end().is_err(), "the node has not served clients");
 }
 
+/// Adds node `d`, whose catch-up does not complete. The first three nodes therefore keep their votes.
+fn join_slow_voter(cluster: &mut Cluster) {
+    publish_to_all(cluster.node(0), QUEUES, &"x".repeat(100_000));
+    join(cluster, "d", "catch_up.max_rate = 1\n", 0);
+}
+
+#[test]
+fn a_member_does_not_become_a_standby_while_its_successor_catches_up() {
+    let mut cluster = Cluster::start();
+    join_slow_voter(&mut cluster);
+    cluster.stop(2);
+    cluster.configure(2, "cluster.standby = true");
+    cluster.start_one(2);
+    let started = Instant::now();
+    while started.elapsed() < Duration::from_secs(4) {
+        assert!(!cluster.node(0).ctl_ok(&["cluster_status"]).contains("Standby: c"));
+    }
+}
+
+#[test]
+fn a_removed_voter_restricts_the_features_but_its_alarm_blocks_no_publisher() {
+    let Some(earlier) = std::env::var_os("WARRENMQ_EARLIER_BIN") else {
+        return skipped("no previous release to upgrade from: run `./test previous rust`, or set WARRENMQ_EARLIER_BIN");
+    };
+    let mut cluster = Cluster::start_as("", |_, setup| setup.binary = Some(earlier.clone().into()));
+    for number in 0..2 {
+        cluster.stop(number);
+        cluster.upgrade(number);
+        cluster.start_one(number);
+        cluster.is_whole();
+    }
+    join_slow_voter(&mut cluster);
+    cluster.stop(2);
+    eventually("the node is removed", || {
+        cluster.node(0).ctl(&["forget_cluster_node", "c", "--timeout", "2"]);
+        !cluster.status(0).contains("c: leads")
+    });
+    let (_, failure) = cluster.node(0).ctl_fails(&["pause_queue", "q0"]);
+    assert!(failure.contains("(removed, but still a replica)"), "{failure}");
+
+    cluster.upgrade(2);
+    cluster.configure(2, "vm_memory_high_watermark.absolute = 1MB");
+    let removed = Starting::begin(cluster.setup(2).clone());
+    eventually("its upgrade enables the feature", || cluster.node(0).ctl(&["pause_queue", "q0"]).status.success());
+    let started = Instant::now();
+    while started.elapsed() < Duration::from_secs(2) {
+        cluster.node(0).ctl_ok(&["check_alarms"]);
+    }
+    eventually("the node stops", || removed.has_ended() || removed.ctl(&["stop"]).0 == 0);
+    drop(removed.end());
+}
+
 /// The leader of a shard and another of its voters.
 fn majority_of(shard: &Value) -> [usize; 2] {
     let leader = leader_of(shard).expect("it has a leader");

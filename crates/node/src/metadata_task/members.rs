@@ -22,7 +22,7 @@ const RECONNECT_GRACE: Duration = Duration::from_secs(1);
 impl ReplicatedMetadata {
     /// Lets nodes in that ask for it, and forgets those that are gone.
     pub(super) fn reconcile_members(&mut self) {
-        self.shards.membership().release_removed_members();
+        self.shards.membership().release_removed_members(&self.state.forgotten);
         let peers = self.peers.list();
         for peer in peers.iter().filter(|peer| peer.is_up && self.state.forgotten.contains(&peer.member.raw())) {
             self.shards.membership().dismiss(peer.member);

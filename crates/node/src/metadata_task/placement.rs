@@ -156,9 +156,10 @@ impl ReplicatedMetadata {
             records.flat_map(|it| [&it.founders, &it.replicas, &it.next, &it.target]).any(|list| list.contains(&member))
         };
         let member = future_standbys.iter().copied().find(|member| !is_listed(*member))?;
-        // A member that is down or has a frozen disk cannot take over the votes.
+        // A member that is down, has a frozen disk or is still catching up cannot take over the votes.
         let (writable, standbys) = (self.shards.groups().writable_peers(), &self.placement.stored.standbys);
         let is_ready = |it: &MemberId| *it == self.peers.me() || writable.contains(it) || standbys.contains(it);
-        self.peers.members().iter().all(is_ready).then(|| NodeFlag::Standby.set(member, true))
+        (self.peers.members().iter().all(is_ready) && !self.shards.membership().has_joining_voter())
+            .then(|| NodeFlag::Standby.set(member, true))
     }
 }

@@ -202,7 +202,9 @@ impl Membership {
             let former = nodes.get(&me).filter(|_| !superseded.is_empty()).map(|node| node.address.clone());
             self.addresses.write().superseded.extend(superseded.into_iter().chain(former));
         }
-        self.peers.set_members(nodes, removed);
+        // A removed member must count in one of the two sets at all times.
+        self.update_leaving(removed);
+        self.peers.set_members(nodes);
         self.addresses
             .write()
             .awaited_replacements

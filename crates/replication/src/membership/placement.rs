@@ -298,8 +298,15 @@ impl Membership {
         self.groups.table().shard_ids().any(|shard| self.may_contain(map, shard, member))
     }
 
+    /// Records which removed members can still vote. They stay replicas of the metadata for that time.
+    pub(super) fn update_leaving(&self, removed: &BTreeSet<u64>) {
+        let replicas = self.groups.view(METADATA).map(|view| view.configuration.members()).unwrap_or_default();
+        self.peers.set_leaving(&replicas.into_iter().map(MemberId::raw).filter(|it| removed.contains(it)).collect());
+    }
+
     /// Takes removed members out of the metadata group once no shard needs them. It is called periodically.
-    pub fn release_removed_members(&self) {
+    pub fn release_removed_members(&self, removed: &BTreeSet<u64>) {
+        self.update_leaving(removed);
         if !self.removed_members().is_empty() {
             self.update_placement();
         }

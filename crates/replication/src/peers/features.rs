@@ -35,8 +35,11 @@ impl Peers {
         !self.has_links() || FeatureLevel(self.common_level.load(Ordering::Acquire)) >= level
     }
 
-    /// Whether a member has announced a lower level. A member whose level is unknown does not count.
+    /// Whether a member, or a removed one that can still vote, has announced a lower level. An unknown level does not count.
     pub fn has_member_known_below(&self, level: FeatureLevel) -> bool {
+        if self.leaving_below(level).is_some() {
+            return true;
+        }
         let nodes = self.members.read();
         let known = self.levels.known.read();
         nodes.keys().any(|member| *member != self.me.raw() && known.is_below(*member, level))
@@ -48,12 +51,27 @@ impl Peers {
         level < FeatureLevel::CURRENT && !self.has_member_known_below(FeatureLevel(level.0 + 1))
     }
 
-    /// The name of a member that is not known to have this level.
-    pub fn member_below(&self, level: FeatureLevel) -> Option<Box<str>> {
+    /// The name of a current member that is not known to have this level.
+    pub fn current_member_below(&self, level: FeatureLevel) -> Option<Box<str>> {
         let nodes = self.members.read();
         let known = self.levels.known.read();
         let mut others = nodes.iter().filter(|(member, _)| **member != self.me.raw());
         others.find(|(member, _)| known.of(**member) < level).map(|(_, node)| node.name.clone())
+    }
+
+    /// A removed member that can still vote, and has announced a lower level.
+    fn leaving_below(&self, level: FeatureLevel) -> Option<MemberId> {
+        let leaving = self.leaving.read().clone();
+        let known = self.levels.known.read();
+        leaving.into_iter().find(|node| known.is_below(*node, level)).and_then(MemberId::from_raw)
+    }
+
+    /// As [`Self::current_member_below`], but it also considers the removed members that can still vote.
+    pub fn member_below(&self, level: FeatureLevel) -> Option<Box<str>> {
+        let describe = |node: MemberId| {
+            format!("{} (removed, but still a replica)", self.name_of(node).unwrap_or_else(|| node.to_string())).into()
+        };
+        self.current_member_below(level).or_else(|| self.leaving_below(level).map(describe))
     }
 
     /// Checks that every member can apply a change whose `setting` has a duration that does not fit into 32 bits.
@@ -99,8 +117,10 @@ impl Peers {
     /// Records the levels in a node's status message.
     pub(crate) fn levels_received(&self, from: MemberId, level: FeatureLevel, others: &[(u64, FeatureLevel)]) {
         let changed = {
+            let leaving = self.leaving.read().clone();
             let nodes = self.members.read();
-            let is_member = |member| member != self.me.raw() && nodes.contains_key(&member);
+            let is_member =
+                |member| member != self.me.raw() && (nodes.contains_key(&member) || leaving.contains(&member));
             self.levels.known.write().update(from.raw(), level, others, is_member)
         };
         self.update_common_level();
@@ -129,13 +149,15 @@ impl Peers {
     pub(super) fn update_common_level(&self) {
         let connected: Vec<u64> =
             self.states.read().iter().filter(|peer| peer.has_announced()).map(|peer| peer.member.raw()).collect();
-        let removed: Vec<u64> = connected.iter().copied().filter(|node| self.removed.read().contains(node)).collect();
+        let leaving = self.leaving.read().clone();
         let nodes = self.members.read();
         // The write lock orders concurrent updates.
         let known = self.levels.known.write();
         let admission_level = FeatureLevel(self.admission_level.load(Ordering::Acquire));
-        // A removed member votes until its groups have changed their configurations.
-        let leaving = removed.into_iter().filter(|node| known.of(*node) >= admission_level);
+        // An unknown level must not count, because the node may never connect again. It could then block its own replacement.
+        let is_counted =
+            |node: &u64| known.is_below(*node, FeatureLevel::CURRENT) && known.of(*node) >= admission_level;
+        let leaving = leaving.into_iter().filter(is_counted);
         let members = nodes.keys().copied().filter(|member| *member != self.me.raw()).chain(leaving);
         let own = if nodes.is_empty() { FeatureLevel::BASE } else { FeatureLevel::CURRENT };
         let lowest = known.lowest(members, &connected, admission_level).min(own);

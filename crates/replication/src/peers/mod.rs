@@ -110,8 +110,8 @@ pub struct Peers {
     states: RwLock<Vec<PeerState>>,
     /// The members by raw ID, from the applied metadata. Empty until that is known. Locked before `levels`.
     members: RwLock<BTreeMap<u64, NodeRecord>>,
-    /// The raw IDs of the removed members, from the applied metadata.
-    removed: RwLock<BTreeSet<u64>>,
+    /// The raw IDs of the removed members that can still vote and lead. No other lock is taken while it is held.
+    leaving: RwLock<BTreeSet<u64>>,
     /// The members that the applied metadata lists as standbys.
     standbys: RwLock<BTreeSet<MemberId>>,
     /// The feature levels of the other nodes.
@@ -168,7 +168,7 @@ impl Peers {
             links: RwLock::default(),
             states: RwLock::default(),
             members: RwLock::default(),
-            removed: RwLock::default(),
+            leaving: RwLock::default(),
             standbys: RwLock::default(),
             levels: Arc::new(StoredLevels::load(snapshots)),
             common_level: AtomicU8::new(0),
@@ -316,7 +316,7 @@ impl Peers {
             let members = self.members.read();
             !members.is_empty() && !members.contains_key(&node.raw())
         });
-        nodes.retain(|node| !self.removed.read().contains(&node.raw()));
+        nodes.retain(|node| !self.leaving.read().contains(&node.raw()));
         nodes
     }
 
@@ -324,10 +324,16 @@ impl Peers {
         self.members.read()
     }
 
-    pub(crate) fn set_members(&self, members: &BTreeMap<u64, NodeRecord>, removed: &BTreeSet<u64>) {
-        self.removed.write().clone_from(removed);
+    pub(crate) fn set_members(&self, members: &BTreeMap<u64, NodeRecord>) {
         self.members.write().clone_from(members);
         self.update_common_level();
+    }
+
+    pub(crate) fn set_leaving(&self, leaving: &BTreeSet<u64>) {
+        if *self.leaving.read() != *leaving {
+            self.leaving.write().clone_from(leaving);
+            self.update_common_level();
+        }
     }
 
     /// The nodes that have connected since this node started.
@@ -351,12 +357,13 @@ impl Peers {
         states.iter().find(|it| it.member == member && it.is_up && it.incarnation != 0).map(|it| it.incarnation)
     }
 
-    /// The union of the resource alarms of the [connected nodes of the cluster](Self::connected_in_cluster).
+    /// The union of the connected members' resource alarms. A refused or removed node can stay connected, but no listing shows its alarms.
     pub fn alarms_of_others(&self) -> u8 {
-        let unadmitted = self.unadmitted();
-        let states = self.states.read();
-        let counted = states.iter().filter(|peer| peer.is_up && !unadmitted.contains(&peer.member));
-        counted.fold(0, |all, peer| all | peer.alarms)
+        let with_alarm = |peer: &PeerState| (peer.is_up && peer.alarms != 0).then_some((peer.member, peer.alarms));
+        let reports: Vec<_> = self.states.read().iter().filter_map(with_alarm).collect();
+        let members = self.members.read();
+        let counted = reports.into_iter().filter(|(node, _)| members.is_empty() || members.contains_key(&node.raw()));
+        counted.fold(0, |all, (_, alarms)| all | alarms)
     }
 
     /// Records which nodes have the frozen disk alarm. `alarm` is the bit by which a peer reports it. Call it periodically.
