@@ -76,12 +76,7 @@ impl Admin {
             return Err(AdminError::Invalid(format!("there is no shard {shard}; the shards are 0 to {}", count - 1)));
         }
         self.check_metadata_lease().await.map_err(|reason| AdminError::Unavailable(reason.to_string()))?;
-        // A removed node does not count, because a shard without a majority cannot release it.
-        if let Some(node) = self.node.peers().current_member_below(FeatureLevel::PARTIAL_REPLICATION) {
-            return Err(refused(format!(
-                "node {node} runs a release that does not support recover_shard, or has not connected yet"
-            )));
-        }
+        self.node.peers().require_level(FeatureLevel::PARTIAL_REPLICATION, "recover_shard").map_err(refused)?;
         let epoch = self.node.membership().epoch(shard) + 1;
         let survivor = self.most_advanced_replica(shard).await.map_err(refused)?;
         let loss = self.describe_loss(shard, survivor.as_ref());

@@ -469,7 +469,7 @@ impl Alarms {
         self.shards.store().log().set_space_low(disk_is_short);
         self.shards.body_cache().set_cluster_alarms(self.memory_alarm.load(Ordering::Relaxed), self.is_disk_short());
         self.shards.set_disk_alarm(self.is_disk_short());
-        let others = self.shards.peers().alarms_of_others();
+        let others = self.shards.peers().alarms_of_replicas();
         let disk_hangs = self.check_answers(others);
         self.shards.watch_tasks();
         self.shards.peers().record_disk_alarms(DISK_HANGS, disk_hangs);

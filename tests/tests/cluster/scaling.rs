@@ -1210,7 +1210,7 @@ fn a_removed_voter_restricts_the_features_but_its_alarm_blocks_no_publisher() {
 
     cluster.upgrade(2);
     cluster.configure(2, "vm_memory_high_watermark.absolute = 1MB");
-    let removed = Starting::begin(cluster.setup(2).clone());
+    let removed = Starting::begin(Setup { ready_timeout: Some(Duration::from_secs(120)), ..cluster.setup(2).clone() });
     eventually("its upgrade enables the feature", || cluster.node(0).ctl(&["pause_queue", "q0"]).status.success());
     let started = Instant::now();
     while started.elapsed() < Duration::from_secs(2) {

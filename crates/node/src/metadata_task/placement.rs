@@ -159,7 +159,7 @@ impl ReplicatedMetadata {
         // A member that is down, has a frozen disk or is still catching up cannot take over the votes.
         let (writable, standbys) = (self.shards.groups().writable_peers(), &self.placement.stored.standbys);
         let is_ready = |it: &MemberId| *it == self.peers.me() || writable.contains(it) || standbys.contains(it);
-        (self.peers.members().iter().all(is_ready) && !self.shards.membership().has_joining_voter())
+        (self.peers.members().iter().all(is_ready) && self.shards.membership().are_assigned_voters_promoted())
             .then(|| NodeFlag::Standby.set(member, true))
     }
 }

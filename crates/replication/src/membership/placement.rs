@@ -334,6 +334,21 @@ impl Membership {
         assignments.is_empty() || self.groups.ids().zip(&assignments).any(is_waiting)
     }
 
+    /// Whether every connected node, including this one, has the votes that are assigned to it. It is `false` while that is unknown.
+    pub fn are_assigned_voters_promoted(&self) -> bool {
+        let (map, mut running) = (self.shard_map(), self.peers.connected());
+        running.push(self.peers.me());
+        let is_complete = |(group, assignment): (GroupId, &Assignment)| {
+            let configuration = match group_shard(group) {
+                Some(shard) => self.groups.configuration(shard),
+                None => self.groups.view(group).map(|view| view.configuration),
+            };
+            let mut assigned = assignment.voters.iter().filter(|it| running.contains(it));
+            configuration.is_some_and(|known| assigned.all(|it| known.voters.contains(it)))
+        };
+        !map.assignments.is_empty() && self.groups.ids().zip(&map.assignments).all(is_complete)
+    }
+
     /// Moves the votes of members that have been down for too long to other nodes, and returns them after a reconnect.
     pub(crate) fn update_lost_voters(&self) {
         let timeout = Duration::from_millis(self.peers.settings().lost_after_ms);

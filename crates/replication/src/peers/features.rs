@@ -37,9 +37,10 @@ impl Peers {
 
     /// Whether a member, or a removed one that can still vote, has announced a lower level. An unknown level does not count.
     pub fn has_member_known_below(&self, level: FeatureLevel) -> bool {
-        if self.leaving_below(level).is_some() {
-            return true;
-        }
+        self.has_current_member_known_below(level) || self.leaving_below(level).is_some()
+    }
+
+    fn has_current_member_known_below(&self, level: FeatureLevel) -> bool {
         let nodes = self.members.read();
         let known = self.levels.known.read();
         nodes.keys().any(|member| *member != self.me.raw() && known.is_below(*member, level))
@@ -48,15 +49,22 @@ impl Peers {
     /// Whether a node has a lower level than every member. The cluster may then use features that the node lacks.
     pub fn is_below_all_members(&self, node: MemberId) -> bool {
         let level = self.levels.known.read().of(node.raw());
-        level < FeatureLevel::CURRENT && !self.has_member_known_below(FeatureLevel(level.0 + 1))
+        level < FeatureLevel::CURRENT && !self.has_current_member_known_below(FeatureLevel(level.0 + 1))
     }
 
-    /// The name of a current member that is not known to have this level.
-    pub fn current_member_below(&self, level: FeatureLevel) -> Option<Box<str>> {
-        let nodes = self.members.read();
-        let known = self.levels.known.read();
-        let mut others = nodes.iter().filter(|(member, _)| **member != self.me.raw());
-        others.find(|(member, _)| known.of(**member) < level).map(|(_, node)| node.name.clone())
+    /// The name of a member that is not known to have this level, or of a removed one that can still vote and lacks it.
+    pub fn member_below(&self, level: FeatureLevel) -> Option<Box<str>> {
+        let current = {
+            let nodes = self.members.read();
+            let known = self.levels.known.read();
+            let mut others = nodes.iter().filter(|(member, _)| **member != self.me.raw());
+            others.find(|(member, _)| known.of(**member) < level).map(|(_, node)| node.name.clone())
+        };
+        current.or_else(|| {
+            let node = self.leaving_below(level)?;
+            let name = self.name_of(node).unwrap_or_else(|| node.to_string());
+            Some(format!("{name} (removed, but still a replica)").into())
+        })
     }
 
     /// A removed member that can still vote, and has announced a lower level.
@@ -64,14 +72,6 @@ impl Peers {
         let leaving = self.leaving.read().clone();
         let known = self.levels.known.read();
         leaving.into_iter().find(|node| known.is_below(*node, level)).and_then(MemberId::from_raw)
-    }
-
-    /// As [`Self::current_member_below`], but it also considers the removed members that can still vote.
-    pub fn member_below(&self, level: FeatureLevel) -> Option<Box<str>> {
-        let describe = |node: MemberId| {
-            format!("{} (removed, but still a replica)", self.name_of(node).unwrap_or_else(|| node.to_string())).into()
-        };
-        self.current_member_below(level).or_else(|| self.leaving_below(level).map(describe))
     }
 
     /// Checks that every member can apply a change whose `setting` has a duration that does not fit into 32 bits.
@@ -149,8 +149,8 @@ impl Peers {
     pub(super) fn update_common_level(&self) {
         let connected: Vec<u64> =
             self.states.read().iter().filter(|peer| peer.has_announced()).map(|peer| peer.member.raw()).collect();
-        let leaving = self.leaving.read().clone();
         let nodes = self.members.read();
+        let leaving = self.leaving.read().clone();
         // The write lock orders concurrent updates.
         let known = self.levels.known.write();
         let admission_level = FeatureLevel(self.admission_level.load(Ordering::Acquire));

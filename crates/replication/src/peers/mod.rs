@@ -359,11 +359,21 @@ impl Peers {
 
     /// The union of the connected members' resource alarms. A refused or removed node can stay connected, but no listing shows its alarms.
     pub fn alarms_of_others(&self) -> u8 {
-        let with_alarm = |peer: &PeerState| (peer.is_up && peer.alarms != 0).then_some((peer.member, peer.alarms));
-        let reports: Vec<_> = self.states.read().iter().filter_map(with_alarm).collect();
+        self.alarms_of_members_and(|_| false)
+    }
+
+    /// As [`Self::alarms_of_others`], but with the removed members that can still vote.
+    pub fn alarms_of_replicas(&self) -> u8 {
+        self.alarms_of_members_and(|node| self.leaving.read().contains(&node))
+    }
+
+    fn alarms_of_members_and(&self, is_counted: impl Fn(u64) -> bool) -> u8 {
+        let with_alarm =
+            |peer: &PeerState| (peer.is_up && peer.alarms != 0).then_some((peer.member.raw(), peer.alarms));
+        let mut reports: Vec<_> = self.states.read().iter().filter_map(with_alarm).collect();
         let members = self.members.read();
-        let counted = reports.into_iter().filter(|(node, _)| members.is_empty() || members.contains_key(&node.raw()));
-        counted.fold(0, |all, (_, alarms)| all | alarms)
+        reports.retain(|(node, _)| members.is_empty() || members.contains_key(node) || is_counted(*node));
+        reports.into_iter().fold(0, |all, (_, alarms)| all | alarms)
     }
 
     /// Records which nodes have the frozen disk alarm. `alarm` is the bit by which a peer reports it. Call it periodically.
