@@ -1,13 +1,22 @@
 //! Feature negotiation: which messages and operations the other nodes can decode.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU8, Ordering};
 
 use cluster::MemberId;
 use inboxes::FeatureLevel;
 use runtime::background;
 
 use super::{PeerState, Peers};
+
+/// The feature levels that apply to the whole cluster. They are read without a lock.
+#[derive(Default)]
+pub(super) struct LowestLevels {
+    /// The lowest level among the members, and the other nodes that can vote or become members.
+    common: AtomicU8,
+    /// The lowest level with which the cluster admits a node.
+    admission: AtomicU8,
+}
 
 impl Peers {
     /// The last known level of each other node, by raw member ID.
@@ -32,7 +41,7 @@ impl Peers {
     ///
     /// Nodes can answer differently at the same moment, so the effect of applying an entry must never depend on the answer.
     pub fn all_support(&self, level: FeatureLevel) -> bool {
-        !self.has_links() || FeatureLevel(self.common_level.load(Ordering::Acquire)) >= level
+        !self.has_links() || FeatureLevel(self.lowest_levels.common.load(Ordering::Acquire)) >= level
     }
 
     /// Whether a member, or a removed one that can still vote, has announced a lower level. An unknown level does not count.
@@ -140,7 +149,7 @@ impl Peers {
 
     /// Records the lowest level with which the cluster admits a node, according to the applied metadata.
     pub(crate) fn set_admission_level(&self, level: FeatureLevel) {
-        if self.admission_level.swap(level.0, Ordering::AcqRel) != level.0 {
+        if self.lowest_levels.admission.swap(level.0, Ordering::AcqRel) != level.0 {
             self.update_common_level();
         }
     }
@@ -153,7 +162,7 @@ impl Peers {
         let leaving = self.leaving.read().clone();
         // The write lock orders concurrent updates.
         let known = self.levels.known.write();
-        let admission_level = FeatureLevel(self.admission_level.load(Ordering::Acquire));
+        let admission_level = FeatureLevel(self.lowest_levels.admission.load(Ordering::Acquire));
         // An unknown level must not count, because the node may never connect again. It could then block its own replacement.
         let is_counted =
             |node: &u64| known.is_below(*node, FeatureLevel::CURRENT) && known.of(*node) >= admission_level;
@@ -161,7 +170,7 @@ impl Peers {
         let members = nodes.keys().copied().filter(|member| *member != self.me.raw()).chain(leaving);
         let own = if nodes.is_empty() { FeatureLevel::BASE } else { FeatureLevel::CURRENT };
         let lowest = known.lowest(members, &connected, admission_level).min(own);
-        self.common_level.store(lowest.0, Ordering::Release);
+        self.lowest_levels.common.store(lowest.0, Ordering::Release);
     }
 }
 

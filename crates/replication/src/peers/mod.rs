@@ -11,7 +11,7 @@ mod stored_levels;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -116,10 +116,7 @@ pub struct Peers {
     standbys: RwLock<BTreeSet<MemberId>>,
     /// The feature levels of the other nodes.
     levels: Arc<StoredLevels>,
-    /// The lowest feature level among the members, and the connected nodes that can become members.
-    common_level: AtomicU8,
-    /// The lowest feature level with which the cluster admits a node.
-    admission_level: AtomicU8,
+    lowest_levels: features::LowestLevels,
     /// The disk space that shard moves may use on this node.
     room_bytes: AtomicU64,
     /// See [`Self::record_disk_alarms`].
@@ -171,8 +168,7 @@ impl Peers {
             leaving: RwLock::default(),
             standbys: RwLock::default(),
             levels: Arc::new(StoredLevels::load(snapshots)),
-            common_level: AtomicU8::new(0),
-            admission_level: AtomicU8::new(0),
+            lowest_levels: features::LowestLevels::default(),
             disk_alarms: Mutex::default(),
             room_bytes: AtomicU64::new(u64::MAX),
             cut_off_at: Mutex::default(),
