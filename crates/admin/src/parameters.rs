@@ -82,7 +82,10 @@ impl Admin {
         self.check_vhost(vhost)?;
         let op = set_parameter(&self.node, component, name, value)?;
         self.check_parameter_limit(vhost, component, name)?;
-        if author(component).is_some() {
+        if let Some(author) = author(component) {
+            let policy =
+                Policy::from_value(name, &with_integer_priority(value), author).map_err(AdminError::Invalid)?;
+            self.check_policy_selection(vhost, &policy)?;
             self.update_policy_selection(vhost).await?;
         }
         self.change(vhost, op).await.map(|_| ())

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use inboxes::FeatureLevel;
 use metadata::{AdminOp, SKIP_UNSUPPORTED_POLICIES, VHOST_MAKER};
 use serde_json::{Map, Value};
-use topology::policy::{OPERATOR_POLICY, SKIPPING_VHOSTS_FIELD};
+use topology::policy::{OPERATOR_POLICY, Policy, SKIPPING_VHOSTS_FIELD};
 
 use crate::{Admin, AdminError};
 
@@ -29,14 +29,33 @@ fn vhosts_with_policies(document: &Map<String, Value>) -> BTreeSet<Option<&str>>
 impl Admin {
     /// Switches a virtual host to RabbitMQ's rule if that is safe. Call it before a policy is set.
     pub(crate) async fn update_policy_selection(&mut self, vhost: &str) -> Result<(), AdminError> {
-        let is_due = self.node.peers().all_support(FeatureLevel::RELAXED_VALIDATION)
-            && self.node.vhost(vhost).is_some_and(|vhost| {
-                let topology = vhost.read();
-                !topology.skips_unsupported_policies() && topology.can_skip_unsupported_policies()
-            });
-        if is_due {
+        if self.node.peers().all_support(FeatureLevel::RELAXED_VALIDATION) && self.can_switch_policy_selection(vhost) {
             let (component, name) = (VHOST_MAKER.into(), SKIP_UNSUPPORTED_POLICIES.into());
             self.change(vhost, AdminOp::SetParameter { component, name, value: "true".into() }).await?;
+        }
+        Ok(())
+    }
+
+    fn can_switch_policy_selection(&self, vhost: &str) -> bool {
+        self.node.vhost(vhost).is_some_and(|vhost| {
+            let topology = vhost.read();
+            !topology.skips_unsupported_policies() && topology.can_skip_unsupported_policies()
+        })
+    }
+
+    /// Refuses a policy that queues would skip if a removed node did not prevent the switch. All listed nodes are then upgraded, so the
+    /// operator does not expect the earlier rule.
+    pub(crate) fn check_policy_selection(&self, vhost: &str, policy: &Policy) -> Result<(), AdminError> {
+        let (peers, level) = (self.node.peers(), FeatureLevel::RELAXED_VALIDATION);
+        if let Some(key) = policy.skipped_key()
+            && peers.members().into_iter().all(|member| peers.peer_supports(member, level))
+            && let Some(node) = peers.member_below(level)
+            && self.can_switch_policy_selection(vhost)
+        {
+            return Err(AdminError::Invalid(format!(
+                "node {node} would apply this policy to queues that do not support '{key}'. Wait until its removal has completed, or \
+                 restrict the policy to one queue type"
+            )));
         }
         Ok(())
     }

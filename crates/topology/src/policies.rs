@@ -64,9 +64,7 @@ impl Topology {
     /// queue.
     #[must_use]
     pub fn can_skip_unsupported_policies(&self) -> bool {
-        let targets = [QueueKind::Classic, QueueKind::Quorum].map(Target::Queue);
-        let has_conflict = |policy: &Arc<Policy>| targets.iter().any(|&it| policy.unsupported_key(it).is_some());
-        !self.policies.iter().any(has_conflict) && self.type_conflicts().next().is_none()
+        self.policies.iter().all(|policy| policy.skipped_key().is_none()) && self.type_conflicts().next().is_none()
     }
 
     /// Selects the rule, and applies it to the existing queues.

@@ -1207,6 +1207,10 @@ fn a_removed_voter_restricts_the_features_but_its_alarm_blocks_no_publisher() {
     });
     let (_, failure) = cluster.node(0).ctl_fails(&["pause_queue", "q0"]);
     assert!(failure.contains("(removed, but still a replica)"), "{failure}");
+    let policy = r#"{"delivery-limit": 5, "max-length": 0}"#;
+    let (_, failure) = cluster.node(0).ctl_fails(&["set_policy", "limits", "^q", policy]);
+    assert!(failure.contains("do not support 'delivery-limit'"), "{failure}");
+    cluster.node(0).ctl_ok(&["set_policy", "--apply-to", "quorum_queues", "limits", "^q", policy]);
 
     cluster.upgrade(2);
     cluster.configure(2, "vm_memory_high_watermark.absolute = 1MB");

@@ -199,6 +199,14 @@ impl Policy {
         }
     }
 
+    /// A key for which the classic or quorum queues that the policy covers would skip it.
+    #[must_use]
+    pub fn skipped_key(&self) -> Option<&'static str> {
+        [crate::QueueKind::Classic, crate::QueueKind::Quorum]
+            .into_iter()
+            .find_map(|kind| self.unsupported_key(Target::Queue(kind)))
+    }
+
     /// The field or key whose value releases before relaxed validation reject.
     #[must_use]
     pub fn relaxed_setting(&self) -> Option<&str> {
