@@ -282,6 +282,11 @@ impl Host for ShovelHost {
         self.0.upgrade().is_some_and(|shared| shared.node.is_restoring_definitions())
     }
 
+    fn has_queues(&self, vhost: &str) -> bool {
+        let vhost = self.0.upgrade().and_then(|shared| shared.node.vhost(vhost));
+        vhost.is_some_and(|vhost| vhost.read().queues().next().is_some())
+    }
+
     fn min_lifetime(&self) -> Duration {
         self.0.upgrade().map_or(Duration::ZERO, |shared| shared.node.settings().min_shovel_lifetime)
     }

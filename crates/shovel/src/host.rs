@@ -143,6 +143,9 @@ pub trait Host: Network {
     /// Whether a running restore can have bindings of existing exchanges that it has not created yet.
     fn is_restoring_definitions(&self) -> bool;
 
+    /// Whether a virtual host exists and has a queue.
+    fn has_queues(&self, vhost: &str) -> bool;
+
     /// The lower bound of `src-delete-after-duration`. It gives a shovel time to move messages.
     fn min_lifetime(&self) -> Duration;
 

@@ -23,8 +23,8 @@ const CONSUMER_TAG: &str = "shovel";
 /// The reply code for what is not there.
 pub(crate) const NOT_FOUND: u16 = 404;
 const ACCESS_REFUSED: u16 = 403;
-/// How often a waiting shovel checks whether a restore has created its bindings.
-const RESTORE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How often a waiting shovel checks whether its messages can be routed.
+const ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A shovel as it is told apart from others.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -81,10 +81,8 @@ pub(crate) async fn run(
         if host.is_restoring_definitions() {
             tracing::info!(shovel = key.name, vhost = key.vhost, "shovel waits for the definitions of a restore");
         }
-        while host.is_restoring_definitions() {
-            if tokio::time::timeout(RESTORE_POLL_INTERVAL, stopped(stop)).await.is_ok() {
-                return Ok(Outcome::Stopped);
-            }
+        if !wait_while(|| host.is_restoring_definitions(), stop).await {
+            return Ok(Outcome::Stopped);
         }
     }
     // What comes behind the last message has to go back to the queue, which takes acknowledgements. So does the credit of a link.
@@ -102,6 +100,29 @@ pub(crate) async fn run(
         destination = destination.uri,
         "shovel connected"
     );
+    let is_local =
+        |uris: &[Uri], client: &Client| uris.iter().any(|uri| uri.remote.is_none() && uri.to_string() == client.uri);
+    // A node that has yet to join its cluster has no queues, and would drop every message. A temporary source queue is not shared with
+    // the cluster's shovel.
+    let has_shared_source = from.address.is_some() || from.queue.as_ref().is_some_and(|queue| !queue.is_empty());
+    if has_shared_source
+        && to.address.is_none()
+        && is_local(&to.uris, &destination)
+        && !host.has_queues(&destination.vhost)
+    {
+        let vhost = destination.vhost.clone();
+        tracing::warn!(
+            shovel = key.name,
+            destination_vhost = &*vhost,
+            "shovel waits, because its destination has no queues"
+        );
+        // The connections would miss their heartbeats.
+        drop((source, destination, bridges));
+        return match wait_while(|| !host.has_queues(&vhost), stop).await {
+            true => Box::pin(run(host, key, shovel, status, stop)).await,
+            false => Ok(Outcome::Stopped),
+        };
+    }
     let consumer_tag = Name::new(from.consumer_name.as_deref().unwrap_or(CONSUMER_TAG))?;
     let auto_delete = AutoDeleteSource::find(&**host, from, &source);
     let mut arguments = from.consumer_arguments.clone();
@@ -129,8 +150,6 @@ pub(crate) async fn run(
         requeues: ack_mode != AckMode::NoAck && from.address.is_none(),
         consumer_tag,
     };
-    let is_local =
-        |uris: &[Uri], client: &Client| uris.iter().any(|uri| uri.remote.is_none() && uri.to_string() == client.uri);
     let can_loop = plan.requeues
         && to.address.is_none()
         && is_local(&from.uris, &source)
@@ -151,6 +170,16 @@ pub(crate) async fn run(
         host.delete(vhost, &key.name).await;
     };
     with_lifetime(transfer, lifetime.max(host.min_lifetime()), delete).await
+}
+
+/// Returns `false` if the shovel is stopped before the condition ends.
+async fn wait_while(condition: impl Fn() -> bool, stop: &mut watch::Receiver<bool>) -> bool {
+    while condition() {
+        if tokio::time::timeout(ROUTE_POLL_INTERVAL, stopped(stop)).await.is_ok() {
+            return false;
+        }
+    }
+    true
 }
 
 /// Selects the messages that route only to their deduplicating source queue. That queue would confirm and drop the copy, because the
