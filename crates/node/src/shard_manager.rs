@@ -151,7 +151,7 @@ impl ShardManager {
             Some(false) => Ok(self.discard().await),
             // No node gives up a message without asking the standbys.
             Some(true)
-                if is_future_voter
+                if !self.shards.peers().is_standby(me)
                     && self.may_have_lost_messages().await
                     && !save_replica(&self.shards, shard).await =>
             {

@@ -77,18 +77,32 @@ pub struct Planner<'a> {
 type Records = BTreeMap<GroupId, ShardRecord>;
 
 impl Planner<'_> {
-    /// The next record of every shard. `None` while the members of a shard are unknown.
+    /// The next record of every shard. While the members of a shard are unknown, only the pending recoveries take effect, and the result
+    /// is `None` without one. A recovery that waited could replace a shard that has regained its majority.
     pub fn next_records(&self) -> Option<Records> {
+        self.plan_all_shards().or_else(|| {
+            let recovered = self.reports.keys().filter_map(|group| Some((*group, self.recovered_record(*group)?)));
+            Some(Records::from_iter(recovered)).filter(|records| !records.is_empty())
+        })
+    }
+
+    /// The record of a shard with a valid request for a recovery.
+    fn recovered_record(&self, group: GroupId) -> Option<ShardRecord> {
+        let epoch = self.rules.shards.get(&group).map_or(0, |record| record.epoch) + 1;
+        let founders = vec![self.recoveries.get(&group).filter(|recovery| recovery.epoch == epoch)?.founder];
+        let (replicas, next) = (founders.clone(), founders.clone());
+        Some(ShardRecord { epoch, founders, replicas, next, target: Vec::new() })
+    }
+
+    fn plan_all_shards(&self) -> Option<Records> {
         let stored = |group: &GroupId| (*group, self.rules.shards.get(group).cloned().unwrap_or_default());
         let mut records: Records = self.reports.keys().map(stored).collect();
         let is_partial = self.is_partial();
         let mut must_plan = self.is_plan_outdated;
         for (group, record) in &mut records {
             let report = &self.reports[group];
-            if let Some(recovery) = self.recoveries.get(group).filter(|it| it.epoch == record.epoch + 1) {
-                let founders = vec![recovery.founder];
-                let (replicas, next) = (founders.clone(), founders.clone());
-                *record = ShardRecord { epoch: recovery.epoch, founders, replicas, next, target: Vec::new() };
+            if let Some(recovered) = self.recovered_record(*group) {
+                *record = recovered;
             } else if report.epoch == Some(record.epoch) {
                 record.founders.clear();
                 self.complete_move(record, report);

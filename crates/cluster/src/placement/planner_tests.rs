@@ -363,6 +363,16 @@ fn only_the_first_of_two_recoveries_takes_effect() {
 }
 
 #[test]
+fn a_recovery_does_not_wait_for_a_shard_with_unknown_members() {
+    let mut model = Model::new(5, 3, 5);
+    model.reports.insert(GroupId(2), ShardReport::default());
+    model.recoveries.insert(GroupId(1), Recovery { epoch: 1, founder: member(4) });
+    model.step(false);
+    assert_eq!(Vec::from_iter(model.rules.shards.keys().copied()), [GroupId(1)]);
+    assert_eq!(model.rules.shards[&GroupId(1)].founders, [member(4)]);
+}
+
+#[test]
 fn the_planner_converges_after_random_changes() {
     for seed in 0..100 {
         let mut rng = SimRng::new(seed);
