@@ -69,6 +69,8 @@ impl FeatureLevel {
     pub const FENCED_CHANGES: Self = Self(21);
     /// Conditional changes of users and virtual hosts in the metadata log.
     pub const CONDITIONAL_CHANGES: Self = Self(21);
+    /// The node applies the queue argument `x-ignore-message-ttl`.
+    pub const IGNORED_TTL: Self = Self(21);
     /// The level of this build.
     pub const CURRENT: Self = Self::FULL_WINDOWS;
 }

@@ -74,6 +74,11 @@ fn long_settings_are_refused_until_every_node_is_upgraded() {
             c.send(queue_declare("refused").with(|m| m.arguments = arguments));
             let refusal = c.expect::<channel::Close>();
             assert!(refusal.reply_text.as_str().contains("does not support longer durations"), "{refusal:?}");
+            let arguments = table([("x-ignore-message-ttl", AMQPValue::Boolean(true))]);
+            let mut c = Wire::open(node);
+            c.send(queue_declare("refused").with(|m| m.arguments = arguments));
+            let refusal = c.expect::<channel::Close>();
+            assert!(refusal.reply_text.as_str().contains("does not support x-ignore-message-ttl"), "{refusal:?}");
             check_forwarded_expirations(&cluster, node, "mixed");
         }
     }

@@ -56,7 +56,9 @@ impl ShardContext {
         let relaxed = || topology::relaxed_argument(arguments).map_or(Ok(()), |it| peers.check_relaxed_value(it));
         let dispatch = topology::DISPATCH_ARGUMENTS.into_iter().find(|name| arguments.contains_key(name));
         let dispatch = dispatch.map_or(Ok(()), |name| peers.require_level(FeatureLevel::WORK_QUEUES, name));
-        long.and_then(|()| relaxed()).and(dispatch).map_err(|reason| {
+        let ignores_ttl = Some(topology::IGNORE_TTL).filter(|name| arguments.contains_key(name));
+        let ignores_ttl = ignores_ttl.map_or(Ok(()), |name| peers.require_level(FeatureLevel::IGNORED_TTL, name));
+        long.and_then(|()| relaxed()).and(dispatch).and(ignores_ttl).map_err(|reason| {
             let text = format!("cannot declare queue '{name}': {reason}");
             Exception::new(ReplyCode::PreconditionFailed, text, MethodId::QUEUE_DECLARE)
         })
