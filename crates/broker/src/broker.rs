@@ -108,7 +108,8 @@ impl Broker {
         // A node can have failed meanwhile.
         self.check_leaving().await?;
         let is_repeated = durable::is_leaving(dir);
-        if let Err(error) = durable::begin_leaving(dir, &self.reasons_to_keep_data(&unrepaired)) {
+        let reasons = self.reasons_to_keep_data(&unrepaired);
+        if let Err(error) = durable::begin_leaving(dir, &reasons) {
             if !is_repeated {
                 // The file can exist without its contents, for example on a full disk.
                 let _ = durable::cancel_leaving(dir);
@@ -124,6 +125,11 @@ impl Broker {
                 durable::cancel_leaving(dir).map_err(unwritable)?;
             }
             return Err(error);
+        }
+        // The removal of another node can have been committed just before this one.
+        let current = self.reasons_to_keep_data(&unrepaired);
+        if current != reasons {
+            durable::begin_leaving(dir, &current).map_err(unwritable)?;
         }
         let deadline = tokio::time::Instant::now() + LEAVE_TIMEOUT;
         while self.node.membership().dismissal().is_none() && !self.has_released_all_others() {
@@ -159,7 +165,9 @@ impl Broker {
 
     /// Checks that the removal can complete. A committed one cannot be undone, and would take effect whenever enough nodes return.
     async fn check_leaving(&self) -> Result<(), AdminError> {
-        if durable::is_leaving(&self.settings().data_dir) {
+        // An interrupted reset may not have committed the removal.
+        let is_member = self.node.peers().members().contains(&self.node.peers().me());
+        if durable::is_leaving(&self.settings().data_dir) && (!is_member || self.is_last_member()) {
             return Ok(());
         }
         // This node has just started, and may not have evaluated the alarms of its peers.

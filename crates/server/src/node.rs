@@ -276,13 +276,14 @@ pub(crate) async fn leave_cluster(
     let no_majority = || {
         format!(
             "a majority of the cluster's nodes is not reachable. Start the other nodes ({}). If they are permanently lost, \
-             `warrenmq recover` keeps this node's data in service",
+             `warrenmq recover` keeps this node's data in service. If this node never completed its join, use force_reset",
             broker.admin().other_members().join(", ")
         )
     };
     let left = async {
         tokio::select! {
-            ready = timeout(LEAVE_PATIENCE, broker.ready()) => ready.ok().with_context(no_majority)??,
+            // `Broker::ready` would start the shovels, which nothing stops gracefully here.
+            ready = timeout(LEAVE_PATIENCE, broker.node().ready()) => ready.ok().with_context(no_majority)??,
             // Others have forgotten it already.
             _ = broker.node().dismissed() => return Ok(()),
         }

@@ -411,6 +411,33 @@ fn a_reset_that_was_interrupted_is_ended_at_the_next_start() {
 }
 
 #[test]
+fn an_interrupted_reset_is_cancelled_if_the_cluster_needs_the_node() {
+    let mut cluster = Cluster::start();
+    let marker = cluster.node(1).data_dir().join("leaving");
+    (1..3).for_each(|number| cluster.kill(number));
+    fs::write(&marker, "").expect("the directory is writable");
+    cluster.start_one(1);
+    fill(cluster.node(1), "q", 1);
+    assert!(!marker.exists());
+    assert!(cluster.status(0).contains("b: leads"));
+}
+
+#[test]
+fn one_of_two_simultaneous_resets_keeps_its_data_if_one_node_remains() {
+    let cluster = Cluster::start();
+    fill(cluster.node(0), "q", 5);
+    cluster.is_whole();
+    let leaving = [cluster.node(1), cluster.node(2)];
+    leaving.iter().for_each(|node| _ = node.ctl_ok(&["stop_app"]));
+    std::thread::scope(|scope| {
+        for node in leaving {
+            scope.spawn(move || eventually("the reset succeeds", || node.ctl(&["reset"]).status.success()));
+        }
+    });
+    assert!(leaving.iter().any(|node| node.data_dir().join("before-reset-1").exists()));
+}
+
+#[test]
 fn a_node_that_serves_clients_again_cancels_its_reset() {
     let node = Node::start();
     node.ctl_ok(&["stop_app"]);

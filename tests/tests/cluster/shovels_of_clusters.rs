@@ -76,3 +76,33 @@ fn a_shovel_runs_on_two_of_four_nodes_that_are_a_majority_of_the_voters() {
     });
     eventually("it runs on one node", || places(node).len() == 1);
 }
+
+#[test]
+fn a_shovel_takes_no_message_while_its_local_destination_has_no_queue() {
+    let (source, node) = (Node::start(), Node::start());
+    let mut publisher = Wire::open(&source);
+    publisher.call(queue_declare("out").with(|m| m.durable = true));
+    publisher.publish("", "out", "order");
+    publisher.has_ready("out", 1);
+    let value = json!({"src-uri": source.url(), "src-queue": "out", "dest-uri": "amqp://", "dest-exchange": "", "dest-exchange-key": "in"});
+    node.ctl_ok(&["set_parameter", "shovel", "s", &value.to_string()]);
+    eventually("the shovel waits", || node.log().contains("its destination has no queues"));
+    assert_eq!(publisher.ready("out"), 1);
+    let mut consumer = Wire::open(&node);
+    consumer.call(queue_declare("in").with(|m| m.durable = true));
+    consumer.has_ready("in", 1);
+}
+
+#[test]
+fn a_node_runs_no_shovel_during_its_reset() {
+    let cluster = Cluster::start();
+    let value = json!({"src-uri": "amqp://", "src-queue": "out", "dest-uri": "amqp://", "dest-queue": "in"});
+    (0..12)
+        .for_each(|it| _ = cluster.node(0).ctl_ok(&["set_parameter", "shovel", &format!("s{it}"), &value.to_string()]));
+    let node = cluster.node(2);
+    eventually("the node runs a shovel", || node.log().contains("Shovel s"));
+    node.ctl_ok(&["stop_app"]);
+    let logged = node.log().len();
+    node.ctl_ok(&["reset"]);
+    assert!(!node.log()[logged..].contains("Shovel s"), "{}", node.log());
+}
