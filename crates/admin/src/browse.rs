@@ -221,11 +221,23 @@ impl Admin {
     /// [`Self::browse`] for an operation that has its own audit record.
     pub(crate) async fn read_page(&mut self, vhost: &str, queue: &str, browse: &Browse) -> Result<Page, AdminError> {
         let Browse { from, count, payload_bytes, .. } = *browse;
-        let filter = browse.filter.to_json();
-        let request = BrowseRequest { vhost: vhost.into(), queue: queue.into(), from, count, payload_bytes, filter };
+        let (filter, id) = (browse.filter.to_json(), self.find_queue(vhost, queue)?.id);
+        let request = BrowseRequest {
+            vhost: vhost.into(),
+            queue: queue.into(),
+            queue_id: Some(id.0),
+            from,
+            count,
+            payload_bytes,
+            filter,
+        };
         let question = Request::Browse(request).encode();
         for _ in 0..TRIES {
             let record = self.find_queue(vhost, queue)?;
+            // A later queue of this name can be in a new virtual host, to which the client has no access.
+            if record.id != id {
+                return Err(crate::queues::no_queue(vhost, queue));
+            }
             if record.kind == QueueKind::Stream {
                 return self.browse_stream(&record, browse).await;
             }
@@ -261,12 +273,12 @@ impl Admin {
 
     /// Responds to another node with a page, or with `null` if this node does not lead the queue.
     pub(crate) async fn answer_browse(&self, request: BrowseRequest) -> Value {
-        let BrowseRequest { vhost, queue, from, count, payload_bytes, filter } = request;
+        let BrowseRequest { vhost, queue, queue_id, from, count, payload_bytes, filter } = request;
         let filter = filter.as_object().and_then(|fields| MessageFilter::read(fields).ok());
         let (Some(filter), Ok(record)) = (filter, self.find_queue(&vhost, &queue)) else {
             return Value::Null;
         };
-        if self.host_of(record.location).is_some() {
+        if self.host_of(record.location).is_some() || queue_id.is_some_and(|id| id != record.id.0) {
             return Value::Null;
         }
         let browse = Browse { from, count, payload_bytes, filter };

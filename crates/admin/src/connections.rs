@@ -462,6 +462,9 @@ impl Admin {
             reason: reason.into(),
         };
         let elsewhere: u64 = self.ask_others(&request).await.iter().filter_map(Value::as_u64).sum();
+        if !self.silent_nodes().is_empty() {
+            tracing::warn!(nodes = ?self.silent_nodes(), "cannot close the connections of nodes that do not respond");
+        }
         elsewhere + self.close_own_connections(vhost, user, reason) as u64
     }
 

@@ -107,6 +107,9 @@ pub(crate) struct QueueSelection {
 pub(crate) struct BrowseRequest {
     pub(crate) vhost: String,
     pub(crate) queue: String,
+    /// The ID of the queue for which the client was authorized. Earlier releases omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) queue_id: Option<u64>,
     pub(crate) from: u64,
     pub(crate) count: usize,
     pub(crate) payload_bytes: usize,

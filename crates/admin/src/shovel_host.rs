@@ -183,13 +183,14 @@ impl Network for ShovelHost {
             let node = node.ok_or_else(|| refused("this node is not accepting client connections".to_owned()))?;
             let vhost = node.vhost(&uri.vhost).filter(|vhost| !vhost.is_ended());
             let vhost = vhost.ok_or_else(|| refused(format!("vhost {} not found", uri.vhost)))?;
-            let loopback = IpAddr::V4(Ipv4Addr::LOCALHOST);
+            let (loopback, mut account) = (IpAddr::V4(Ipv4Addr::LOCALHOST), None);
             let user = match &uri.user {
                 None => User::of_node(),
                 Some(user) => {
                     if !node.catch_up(node::ANSWER_PATIENCE).await {
                         return Err(refused("cannot authenticate: this node's users may be outdated".to_owned()));
                     }
+                    account = node.access().user(user).cloned();
                     let password = uri.password.as_ref().map(|password| password.as_bytes().to_vec());
                     let attempt =
                         Attempt { user: user.clone(), password, is_over_http: false, client_id: None, vhost: None };
@@ -198,7 +199,11 @@ impl Network for ShovelHost {
             };
             let allowed = session::authorize(&node, &user, vhost.name(), Access::Vhost(loopback)).await;
             allowed.map_err(|refusal| refused(refusal.text().to_owned()))?;
-            let stream = LocalConnection::open(&node, user, vhost, name, client_properties(name));
+            let stream = LocalConnection::open(&node, user, Arc::clone(&vhost), name, client_properties(name));
+            // A deletion or a metadata snapshot closes only the connections that were already open.
+            if vhost.is_ended() || account.is_some_and(|account| !node.access().still_has(&account)) {
+                return Err(refused("the user or the virtual host has changed during the login".to_owned()));
+            }
             Ok(LocalStream { stream: Box::new(stream), frame_max: node.settings().frame_max })
         })
     }

@@ -389,7 +389,8 @@ impl ReplicatedMetadata {
                 self.known_to_all = Index(0);
                 if self.shards.directory().is_new() && !self.settings.begins_empty {
                     match first_changes(&self.settings, self.shards.directory()) {
-                        Ok(changes) => changes.iter().for_each(|change| self.keep(change, None)),
+                        // A later leader creates them itself, and an operator can have deleted the user since.
+                        Ok(changes) => self.in_one_entry(|task| changes.iter().for_each(|it| task.conclude_change(it))),
                         Err(error) => {
                             tracing::error!(%error, "cannot create the default user; check default_user, default_pass and default_permissions")
                         }

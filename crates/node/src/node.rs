@@ -371,6 +371,19 @@ impl Node {
         if self.overdue_catch_up.lock().as_ref().is_some_and(|handle| handle.mailbox.is_empty()) {
             return false;
         }
+        self.request_catch_up(timeout).await
+    }
+
+    /// Like [`Self::catch_up`], for a request that changes the metadata. It waits as long as the change itself would.
+    ///
+    /// # Errors
+    /// It takes longer than [`ANSWER_PATIENCE`].
+    pub async fn catch_up_for_change(&self) -> Result<(), Exception> {
+        let is_current = self.metadata().is_up_to_date() || self.request_catch_up(ANSWER_PATIENCE).await;
+        if is_current { Ok(()) } else { Err(no_answer()) }
+    }
+
+    async fn request_catch_up(&self, timeout: Duration) -> bool {
         let handle = ConnectionHandle::new(self.connections.new_id());
         self.metadata().send(MetadataInput::CatchUp(ReplyTo { handle: Arc::clone(&handle), token: Token(1) }));
         let answered = poll_fn(|context| handle.mailbox.poll_ready(context));

@@ -85,7 +85,9 @@ impl Connection {
             Phase::Opening(opening) => return self.opening_call(opening, correlation, call).await,
             Phase::Closing { .. } | Phase::Gone { .. } => return Ok(()),
         }
-        self.be_up_to_date().await;
+        if !self.await_current_metadata().await {
+            return Ok(());
+        }
         let key = call.key();
         let code = match call {
             Call::DeclarePublisher { publisher, reference, stream } => {
@@ -379,7 +381,9 @@ impl Connection {
         let found = match subscribed {
             Some(subscription) => Ok(Arc::clone(&subscription.stream)),
             None => {
-                self.be_up_to_date().await;
+                if !self.await_current_metadata().await {
+                    return;
+                }
                 self.readable(stream).await
             }
         };

@@ -140,10 +140,12 @@ impl Connection {
         session::time_to_expiry(self.user())
     }
 
-    /// Waits until this node has applied all metadata changes that any client knows about.
-    pub(crate) async fn be_up_to_date(&mut self) {
+    /// Waits until this node has applied all metadata changes that any client knows about. Returns `false` if one of them has closed
+    /// the connection. Its user name can then belong to a new user.
+    pub(crate) async fn await_current_metadata(&mut self) -> bool {
         // This request is never refused.
         let _ = self.request(Session::check_lease).await;
+        !self.handle.is_closed_in_bulk.load(std::sync::atomic::Ordering::Relaxed)
     }
 
     async fn open(&mut self, correlation: u32, vhost: &str) {

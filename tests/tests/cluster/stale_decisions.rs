@@ -431,6 +431,50 @@ fn a_partitioned_node_does_not_use_revoked_permissions_for_shared_subscriptions_
 }
 
 #[test]
+fn a_command_does_not_succeed_because_its_node_has_missed_a_user() {
+    let (mut cluster, links) = Cluster::start_with_proxies("", |_| ());
+    cluster.is_whole();
+    let Roles { owner, far, near } = Roles::of(&cluster);
+    let partition = [(owner, far), (far, owner), (owner, near), (near, owner)];
+    links.block(&partition);
+    cluster.node(far).ctl_ok(&["add_user", "anna", "secret"]);
+    cluster.node(far).ctl_ok(&["set_permissions", "anna", ".*", ".*", ".*"]);
+    cluster.node(owner).ctl_fails(&["clear_permissions", "anna", "--timeout", "1"]);
+    links.unblock(&partition);
+    cluster.node(owner).ctl_ok(&["clear_permissions", "anna"]);
+    assert!(!cluster.node(far).ctl_ok(&["list_permissions"]).contains("anna"));
+
+    cluster.kill(owner);
+    let closed = cluster.node(far).ctl(&["close_all_user_connections", "anna", "revoked"]);
+    assert!(closed.status.success());
+    assert!(String::from_utf8_lossy(&closed.stderr).contains("its connections may still be open"));
+}
+
+#[test]
+fn a_waiting_stream_request_does_not_use_the_permissions_of_a_later_user() {
+    let (cluster, links) = Cluster::start_with_proxies(WITH_STREAMS, |_| ());
+    cluster.is_whole();
+    let Roles { owner, far, near } = Roles::of(&cluster);
+    let add_user = |password, configure| {
+        cluster.node(far).ctl_ok(&["add_user", "anna", password]);
+        cluster.node(far).ctl_ok(&["set_permissions", "anna", configure, ".*", ".*"]);
+    };
+    add_user("old", "^$");
+    let mut client = StreamClient::log_in(cluster.node(owner), "anna", "old").expect("the user exists");
+    let partition = [(owner, far), (far, owner), (owner, near), (near, owner)];
+    links.block(&partition);
+    // The deletion returns after the lease of the partitioned node has expired.
+    cluster.node(far).ctl_ok(&["delete_user", "anna"]);
+    std::thread::scope(|scope| {
+        let request = scope.spawn(|| client.0.create("s", &[]).map(|response| response.code));
+        add_user("new", ".*");
+        links.unblock(&partition);
+        assert!(!matches!(request.join().expect("the request ends"), Ok(Ok(Code::Ok))));
+    });
+    assert_eq!(cluster.node(owner).ctl_ok(&["list_queues", "name", "--silent"]).trim(), "");
+}
+
+#[test]
 fn a_command_that_timed_out_on_a_paused_node_is_not_carried_out() {
     let node = Node::start();
     let mut c = declare_on(&node, "orders");

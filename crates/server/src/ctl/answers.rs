@@ -33,6 +33,8 @@ pub(super) enum Answer {
     Listing(Vec<String>, Vec<Row>, Vec<String>),
     /// Anything else.
     Value(Value),
+    /// A value that omits the nodes that did not respond.
+    Partial(Value, Vec<String>),
     /// What another node answered, as it goes over the socket.
     Lines(Vec<Value>),
 }
@@ -120,6 +122,16 @@ impl Request {
     }
 }
 
+/// Whether a command changes users, permissions, virtual hosts, policies or parameters. Such a command first reads this node's copy of
+/// them, and could report success without a change if that copy were outdated.
+fn changes_definitions(command: &str) -> bool {
+    let Some((verb, object)) = command.split_once('_') else { return false };
+    let objects = ["user", "password", "permissions", "vhost", "policy", "parameter", "shovel", "definitions"];
+    matches!(verb, "add" | "change" | "clear" | "delete" | "disable" | "enable" | "import" | "set" | "update")
+        && object.split('_').any(|word| objects.contains(&word))
+        || verb == "trace"
+}
+
 /// Answers a request.
 ///
 /// # Errors
@@ -133,6 +145,8 @@ pub(super) async fn answer(app: &App, mut admin: Admin, request: &Request) -> Re
         || matches!(&*request.command, "export_definitions" | "authenticate_user")
     {
         app.broker.node().catch_up(CATCH_UP_TIMEOUT).await;
+    } else if changes_definitions(&request.command) {
+        app.broker.node().catch_up_for_change().await.map_err(AdminError::from)?;
     }
     match request.command.as_str() {
         "add_user" | "delete_user" | "change_password" | "clear_password" | "authenticate_user" | "set_user_tags"
@@ -199,6 +213,7 @@ pub(super) async fn answer(app: &App, mut admin: Admin, request: &Request) -> Re
             let silent = admin.silent_nodes().to_vec();
             Ok(match answer {
                 Answer::Listing(fields, rows, _) => Answer::Listing(fields, rows, silent),
+                Answer::Value(closed) => Answer::Partial(closed, silent),
                 other => other,
             })
         }

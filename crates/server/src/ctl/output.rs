@@ -426,6 +426,12 @@ impl Call<'_> {
         match name {
             "shutdown" | "stop" if line.option("wait") == Some(super::arguments::FALSE) => Outcome::done(""),
             "shutdown" | "stop" => waits::await_stop(node, &value),
+            "close_all_connections" | "close_all_user_connections" if !answer.silent.is_empty() => {
+                let skipped =
+                    |node: &String| format!("Node {node} did not respond, so its connections may still be open\n");
+                let err = answer.silent.iter().map(skipped).collect();
+                Outcome { err, ..self.show(node, Answer { value: Some(value), silent: Vec::new(), ..answer }) }
+            }
             "reload_config" if format.is_json() => Outcome::done(format!("{value}\n")),
             "reload_config" => Outcome::done(super::reload::text(&value)),
             "export_definitions" => local::export(line, &value),

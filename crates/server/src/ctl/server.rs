@@ -327,6 +327,10 @@ pub(super) fn lines(answered: Result<Answer, Refusal>) -> Box<dyn Iterator<Item 
     match answered {
         Ok(Answer::Done) => Box::new(done),
         Ok(Answer::Value(value)) => Box::new(std::iter::once(json!({"value": value})).chain(done)),
+        Ok(Answer::Partial(value, silent)) => {
+            let silent = silent.into_iter().map(|node| json!({"silent": node}));
+            Box::new(std::iter::once(json!({"value": value})).chain(silent).chain(done))
+        }
         Ok(Answer::Listing(fields, rows, silent)) => {
             let silent = silent.into_iter().map(|node| json!({"silent": node}));
             let names = std::iter::once(json!({"fields": fields}));
