@@ -108,7 +108,11 @@ fn a_leader_whose_read_hangs_transfers_its_leadership() {
     let mut c = Wire::open(cluster.node(1));
     c.call(qos(COUNT as u16));
     c.send(consume("queue", "tag").with(|m| m.nowait = true));
-    eventually("the leader notices the read", || leader.log().contains("disk is slow"));
+    // A stall that begins during an earlier one is not logged again.
+    eventually("the leader notices the read", || {
+        let log = leader.log();
+        log.rfind("disk is slow") > log.rfind("disk latency is back to normal")
+    });
     let mut bodies = BTreeSet::new();
     while bodies.len() < COUNT {
         let delivery = c.delivery();
