@@ -113,7 +113,7 @@ impl Admin {
     /// A node that was removed from the cluster can have only its ID.
     pub(crate) fn name_of(&self, member: MemberId) -> String {
         let peers = self.node.peers();
-        peers.member_name(member).or_else(|| peers.name_of(member)).unwrap_or_else(|| member.to_string())
+        peers.any_name(member).unwrap_or_else(|| member.to_string())
     }
 
     fn names_of(&self, members: &[MemberId]) -> Value {

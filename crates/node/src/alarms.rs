@@ -248,7 +248,17 @@ impl Alarms {
     pub fn admit_disconnected(&self) -> bool {
         self.disconnected_bytes.load(Ordering::Relaxed) < DISCONNECTED_ALLOWANCE_BYTES
             && !self.shards.store().is_full()
-            && self.shards.peers().alarms_of_others() & LOG_FULL == 0
+            && !self.is_log_of_others_full()
+    }
+
+    /// Whether the log of another node is full and must hold back new messages.
+    fn is_log_of_others_full(&self) -> bool {
+        self.shards.peers().alarms_of_others() & LOG_FULL != 0 || self.needs_full_leaving_node()
+    }
+
+    /// Whether a removed node has a full log, and a majority still needs it. Its other alarms block no publisher.
+    fn needs_full_leaving_node(&self) -> bool {
+        self.shards.membership().needs_any_of(&self.shards.peers().leaving_with_alarm(LOG_FULL))
     }
 
     /// Counts what a disconnected client has published.
@@ -483,7 +493,7 @@ impl Alarms {
                     .tell(key, || json!({"source": source, "node": self.settings.node_name}));
             }
         }
-        self.shards.set_log_of_others_full(others & LOG_FULL != 0);
+        self.shards.set_log_of_others_full(self.is_log_of_others_full());
         self.shards.set_clocks_disagree(self.driver.time().clock_status().uncertainty_ms > 0);
         if others & (LOG_FULL | DISK_HANGS) != 0 {
             self.shards.groups().note_blocked_peers(LOG_FULL, DISK_HANGS);
@@ -529,7 +539,8 @@ impl Alarms {
             .streams()
             .set_alarm_threshold(limit.max(self.enforced_working_space().map_or(0, WorkingSpace::threshold)));
         let is_short = free < limit || room == 0 || self.shards.store().is_full() || self.is_forced(DISK_SHORT);
-        self.set_alarm(&self.disk_alarm, is_short || others & DISK_SHORT != 0, "disk", limit);
+        let is_on = is_short || others & DISK_SHORT != 0 || self.needs_full_leaving_node();
+        self.set_alarm(&self.disk_alarm, is_on, "disk", limit);
         (is_short, !is_short && room < u64::from(self.settings.log_file_bytes))
     }
 

@@ -27,7 +27,7 @@ impl Shards {
             OffsetSpec::Last | OffsetSpec::Next | OffsetSpec::Timestamp(_) => true,
         };
         let is_current = || record.location.shard().is_some_and(|id| self.is_current_leader(id));
-        depends_on_end && self.peers().members().len() > 1 && !is_current()
+        depends_on_end && !self.peers().is_single_node() && !is_current()
     }
 
     /// Whether this node leads a shard and has applied all committed entries. A new leader can still be applying its predecessor's.

@@ -230,7 +230,7 @@ impl Deciding {
     /// Whether all other nodes, if there are any, have had the time to say who reads.
     fn may_begin(&mut self, node: &Node) -> bool {
         let has_waited = self.since.get_or_insert_with(Instant::now).elapsed() > SILENCE;
-        has_waited || node.peers().members().len() <= 1
+        has_waited || node.peers().is_single_node()
     }
 }
 

@@ -41,6 +41,7 @@ mod races;
 mod recovered_shards;
 mod recovery;
 mod relaxed_validation;
+mod removed_voters;
 mod scaling;
 mod shared_prefetch;
 mod shovels_of_clusters;

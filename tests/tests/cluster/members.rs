@@ -589,4 +589,11 @@ fn members_with_the_same_name_are_reported_and_stay_connected() {
     fill(&b, "q", 1);
     c.restart_as(setup("c@three", &addresses[2])).expect("the node starts");
     eventually("the problem has ended", || !is_reported(&b));
+
+    a.restart_as(setup("b@two", &addresses[0])).expect("the node starts");
+    c.restart_as(setup("b@two", &addresses[2])).expect("the node starts");
+    eventually("the metadata has all three names", || are_running(&b.ctl_ok(&["cluster_status"]), &["b@two"; 3]));
+    a.restart();
+    c.restart();
+    [&a, &b, &c].into_iter().for_each(|node| are_complete(node, &["b@two"; 3]));
 }

@@ -37,7 +37,7 @@ impl Admin {
             since_ms,
             weight: 0,
         };
-        let next_step = match self.node.peers().members().len() {
+        let next_step = match self.node.peers().participants().len() {
             ..=1 => {
                 "No other node has a copy of the data. Check the disk, and restore a backup if the messages are needed. \
                  To discard data that the disk cannot read, restart the node once with --accept-damage"
@@ -71,7 +71,7 @@ impl Admin {
                 Some(corruption.found_at_ms),
             ));
         }
-        let has_skipped = self.node.peers().members().len() <= 1 && self.node.store().segments().has_lost();
+        let has_skipped = self.node.peers().is_single_node() && self.node.store().segments().has_lost();
         let skipped = has_skipped.then(|| ("A read has skipped corrupt messages in a queue segment".to_owned(), None));
         let loss = integrity.last_loss().filter(|loss| loss.at_ms > clock::system_ms().saturating_sub(LOSS_LISTED_MS));
         problems.extend(loss.map(|loss| (loss.description, Some(loss.at_ms))).or(skipped).map(|(cause, since_ms)| {

@@ -64,6 +64,11 @@ impl Node {
         self.avoids_leadership = true;
     }
 
+    /// Sets whether the cluster has removed this node. It then avoids leadership while it still votes.
+    pub fn set_removed(&mut self, is_removed: bool) {
+        self.is_removed = is_removed;
+    }
+
     /// Whether a node, this one or a peer, is about to stop.
     pub fn is_draining(&self, member: MemberId) -> bool {
         if member == self.me { self.draining } else { self.peers.is_draining(member) }
@@ -204,6 +209,7 @@ impl Node {
         let can_replace = |peer: &MemberId| self.may_lead(*peer) && self.peers.reach(*peer) >= reached;
         let yields = self.is_starting
             || self.avoids_leadership
+            || self.is_removed
             || self.is_distant
             || (self.is_catching_up() && members.iter().any(can_replace));
         self.reach = reached.saturating_sub(yields.into()).max(NodeStatus::NOT_RECEIVING + 1);

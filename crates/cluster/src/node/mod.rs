@@ -131,6 +131,8 @@ pub struct Node {
     is_starting: bool,
     /// See [`Node::avoid_leadership`].
     avoids_leadership: bool,
+    /// See [`Node::set_removed`].
+    is_removed: bool,
     /// When the disk was last found stalled. `None` after it has recovered.
     stalled_at: Option<Duration>,
     /// When each peer last had a full log or a frozen disk. A peer leaves it after `recovered_after`.
@@ -192,6 +194,7 @@ impl Node {
             draining: false,
             is_starting: false,
             avoids_leadership: false,
+            is_removed: false,
             stalled_at: None,
             blocked_peers: BTreeMap::new(),
             frozen_peers: BTreeSet::new(),

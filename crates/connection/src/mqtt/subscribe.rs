@@ -144,7 +144,7 @@ impl Adapter<'_> {
     pub(super) fn resume_subscriptions(&mut self, stored: &metadata::mqtt::Session, was_forced: bool) {
         let peers = self.mqtt.node.peers();
         // The previous connection's node may have failed, or its link to the queue's leader may be slow.
-        let may_have_consumer = was_forced || peers.members().len() > 1;
+        let may_have_consumer = was_forced || !peers.is_single_node();
         let deadline = self.session.now() + peers.timeouts().scale(RELEASE_TIMEOUT);
         let shared = stored.shared.iter().filter_map(|(filter, options)| {
             Some((filter.clone(), Some(SubscriptionOptions::from_byte(options.flags, options.id).ok()?)))

@@ -30,7 +30,7 @@ impl Takeover {
 /// Keeps an op from taking effect after another connection of the client has superseded it. A single node does not reorder ops.
 pub(super) fn fenced(session: &Session, client_id: &str, fence: Fence, op: MqttOp) -> MqttOp {
     let peers = session.node().peers();
-    if peers.members().len() <= 1 || !peers.all_support(FeatureLevel::EXACTLY_ONCE) {
+    if peers.is_single_node() || !peers.all_support(FeatureLevel::EXACTLY_ONCE) {
         return op;
     }
     let change = Change { vhost: session.vhost().name().into(), op: op.clone().into() };

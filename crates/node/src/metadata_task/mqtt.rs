@@ -73,7 +73,7 @@ impl ReplicatedMetadata {
             op => matches!(op, Op::BindQueue(_) | Op::UnbindQueue(_)),
         };
         // A single node applies all changes in the order of their requests.
-        if !needs_fence || self.state.nodes.len() == 1 || !self.peers.all_support(FeatureLevel::EXACTLY_ONCE) {
+        if !needs_fence || self.peers.is_single_node() || !self.peers.all_support(FeatureLevel::EXACTLY_ONCE) {
             return None;
         }
         let AMQPValue::LongString(client_id) = info.client_properties.get("client_id")? else { return None };

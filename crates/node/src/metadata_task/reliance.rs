@@ -98,7 +98,7 @@ impl ReplicatedMetadata {
                 }
                 self.serve(Duration::MAX);
             }
-            let others = self.state.nodes.keys().copied().filter_map(MemberId::from_raw);
+            let others = self.state.nodes.keys().copied().filter_map(MemberId::from_raw).chain(self.peers.leaving());
             let me = self.peers.me();
             let known =
                 self.holders.known_to_all(applied, others.filter(|it| *it != me && !self.peers.is_standby(*it)), now);

@@ -9,6 +9,7 @@ use cluster::MemberId;
 use cluster::formation::Id;
 use cluster::link::{Established, HandshakeError, Local, Role, Secret};
 use cluster::wire::{Class, encode_user};
+use metadata::NodeRecord;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -28,6 +29,15 @@ use crate::wire::NodeMessage;
 const CONNECT_INTERVAL: Duration = Duration::from_millis(250);
 /// The most concurrent incoming handshakes. Each holds a socket and half a kilobyte.
 const MAX_HANDSHAKES: usize = 64;
+
+/// How a connector task identifies its node.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Target {
+    /// Any node with this name. A new disk gives a node a new ID.
+    Name(Box<str>),
+    /// See [`crate::Membership::neighbours_by_id`].
+    Id(MemberId),
+}
 
 impl Driver {
     /// Accepts and opens links until the node exits.
@@ -82,29 +92,50 @@ impl Driver {
 
     /// Keeps one connector task running for each neighbour.
     async fn connect_to_neighbours(self: Arc<Self>, credentials: Credentials) {
-        let mut connectors: BTreeMap<Box<str>, JoinHandle<()>> = BTreeMap::new();
+        let mut connectors: BTreeMap<Target, JoinHandle<()>> = BTreeMap::new();
         loop {
-            for name in self.membership.neighbours().into_keys() {
-                if connectors.get(&name).is_none_or(JoinHandle::is_finished) {
-                    let connector = tokio::spawn(Arc::clone(&self).keep_connected(name.clone(), credentials.clone()));
-                    connectors.insert(name, connector);
-                }
+            connectors.retain(|_, connector| !connector.is_finished());
+            let names = self.membership.neighbours().into_keys().map(Target::Name);
+            for target in names.chain(self.membership.neighbours_by_id().into_keys().map(Target::Id)) {
+                connectors.entry(target).or_insert_with_key(|target| {
+                    tokio::spawn(Arc::clone(&self).keep_connected(target.clone(), credentials.clone()))
+                });
             }
             // The timeout covers a connector that ended just as its node rejoined the cluster.
             let _ = timeout(self.peers.timeouts().silence(), self.membership.members_changed()).await;
         }
     }
 
+    /// The name and address of a target, and whether it has a link. `None` if it is no longer a neighbour.
+    fn resolve(&self, target: &Target) -> Option<(NodeRecord, bool)> {
+        let mut connected = self.peers.list().into_iter().filter(|peer| peer.is_up);
+        match target {
+            Target::Name(name) => {
+                let node = NodeRecord { name: name.clone(), address: self.membership.neighbours().remove(name)? };
+                Some((node, connected.any(|peer| *peer.name == **name)))
+            }
+            Target::Id(id) => {
+                let node = self.membership.neighbours_by_id().remove(id)?;
+                // A further connection to the node's replacement would close the existing link.
+                let is_connected = connected.any(|peer| peer.member == *id || peer.address == node.address);
+                Some((node, is_connected))
+            }
+        }
+    }
+
     /// Connects to a node whenever it has no link, for as long as it is a neighbour.
-    async fn keep_connected(self: Arc<Self>, name: Box<str>, credentials: Credentials) {
+    async fn keep_connected(self: Arc<Self>, target: Target, credentials: Credentials) {
         let handshakes = Arc::new(Semaphore::new(1));
         let mut is_logged = false;
-        // The node with the smaller name connects first, which avoids most simultaneous connections.
-        if *self.peers.settings().name > *name && self.membership.is_expected() {
+        // The node with the smaller name or ID connects first, which avoids most simultaneous connections.
+        let is_second = match &target {
+            Target::Name(name) => *self.peers.settings().name > **name,
+            Target::Id(id) => self.peers.me() > *id,
+        };
+        if is_second && self.membership.is_expected() {
             tokio::time::sleep(CONNECT_INTERVAL * 4).await;
         }
-        while let Some(address) = self.membership.neighbours().remove(&name) {
-            let is_connected = self.peers.list().iter().any(|peer| *peer.name == *name && peer.is_up);
+        while let Some((NodeRecord { name, address }, is_connected)) = self.resolve(&target) {
             let mut is_foreign = false;
             // A provisional node also refuses a claim from before the end of a recovery.
             let was_recovering = self.membership.formation().is_recovering();
@@ -126,16 +157,20 @@ impl Driver {
                     _ => {}
                 }
             }
-            if is_foreign && !was_recovering {
-                self.membership.stop_awaiting_replacement(&name);
-            }
-            match is_foreign {
-                true => _ = self.foreign_nodes.lock().insert(name.clone()),
-                false => _ = self.foreign_nodes.lock().remove(&name),
+            if let Target::Name(name) = &target {
+                if is_foreign && !was_recovering {
+                    self.membership.stop_awaiting_replacement(name);
+                }
+                match is_foreign {
+                    true => _ = self.foreign_nodes.lock().insert(name.clone()),
+                    false => _ = self.foreign_nodes.lock().remove(name),
+                }
             }
             tokio::time::sleep(CONNECT_INTERVAL).await;
         }
-        self.foreign_nodes.lock().remove(&name);
+        if let Target::Name(name) = &target {
+            self.foreign_nodes.lock().remove(name);
+        }
     }
 
     fn identity(&self, cluster: Id) -> Local {

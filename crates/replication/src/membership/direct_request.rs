@@ -15,7 +15,8 @@ use crate::wire::{NodeMessage, PeerRequest};
 /// Sends a request whose response fits into one piece. Returns `None` if the member does not accept a connection, or the response
 /// is larger. The member may never respond, so the caller needs a timeout.
 pub async fn request_directly(membership: &Membership, member: MemberId, request: PeerRequest) -> Option<Bytes> {
-    let address = membership.neighbours().remove(membership.peers.member_name(member)?.as_str())?;
+    let by_name = || membership.neighbours().remove(membership.peers.member_name(member)?.as_str());
+    let address = membership.neighbours_by_id().remove(&member).map(|node| node.address).or_else(by_name)?;
     let credentials = Credentials::load(membership.peers.settings()).ok()?;
     let local = temporary_identity(membership.peers.settings()).ok()?;
     let (socket, own_id) = (credentials.connect(&address).await.ok()?, local.node);

@@ -202,9 +202,7 @@ impl Membership {
             let former = nodes.get(&me).filter(|_| !superseded.is_empty()).map(|node| node.address.clone());
             self.addresses.write().superseded.extend(superseded.into_iter().chain(former));
         }
-        // A removed member must count in one of the two sets at all times.
-        self.update_leaving(removed);
-        self.peers.set_members(nodes);
+        self.peers.set_members(nodes, &self.leaving_among(removed));
         self.addresses
             .write()
             .awaited_replacements
@@ -246,15 +244,29 @@ impl Membership {
         // A configured address overrides the one that a node announces.
         let configured = self.peers.settings().peers.iter();
         neighbours.extend(configured.map(|(name, address)| (name.as_str().into(), address.as_str().into())));
-        let own = self.peers.own_record();
-        neighbours.remove(&own.name);
-        // A member can be restarted under the name of another one. The two still need their connection.
-        if nodes.get(&self.peers.me().raw()) == Some(&own) {
-            let mut namesakes = nodes.values().filter(|node| node.name == own.name && node.address != own.address);
-            let namesake = namesakes.find(|node| !node.address.is_empty() && !superseded.contains(&node.address));
-            neighbours.extend(namesake.map(|node| (own.name, node.address.clone())));
-        }
+        neighbours.remove(self.peers.settings().name.as_str());
         neighbours
+    }
+
+    /// The nodes to which this node connects by their ID, because [`Self::neighbours`] cannot identify them by name.
+    ///
+    /// A member can be restarted under the name of another one. A leaving node connects to the members itself, but two leaving nodes can
+    /// also be a majority of a shard.
+    pub(crate) fn neighbours_by_id(&self) -> BTreeMap<MemberId, NodeRecord> {
+        let (me, own, leaving) = (self.peers.me(), self.peers.own_record(), self.peers.leaving());
+        let members = self.peers.member_records().clone();
+        let mut nodes = BTreeMap::new();
+        if leaving.contains(&me) {
+            nodes.extend(leaving.into_iter().filter_map(|node| Some((node, self.peers.leaving_record(node)?))));
+        } else if members.get(&me.raw()) == Some(&own) {
+            let has_namesake = |node: &NodeRecord| members.values().any(|it| it.name == node.name && it != node);
+            let namesakes = members.iter().filter(|(_, node)| has_namesake(node));
+            nodes.extend(namesakes.filter_map(|(raw, node)| Some((MemberId::from_raw(*raw)?, node.clone()))));
+        }
+        let superseded = &self.addresses.read().superseded;
+        let is_usable = |node: &NodeRecord| !node.address.is_empty() && !superseded.contains(&node.address);
+        nodes.retain(|id, node| *id != me && node.address != own.address && is_usable(node));
+        nodes
     }
 
     /// Takes the node list of a new link.
@@ -311,9 +323,7 @@ impl Membership {
                 && !is_member(name)
                 && !self.former_members.read().iter().any(|former| is_name_of(former, recipient))
         };
-        let (NodeRecord { name, address }, mut neighbours) = (self.peers.own_record(), self.neighbours());
-        // A namesake would replace this node in the recipient's list.
-        neighbours.remove(&name);
+        let (NodeRecord { name, address }, neighbours) = (self.peers.own_record(), self.neighbours());
         let neighbours = neighbours.into_iter().map(|(name, address)| {
             let address = if is_non_member(&name) { Box::default() } else { address };
             (name, address)

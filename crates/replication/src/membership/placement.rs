@@ -193,6 +193,15 @@ impl Membership {
             && !self.peers.has_connected_majority(&configuration, &frozen)
     }
 
+    /// Whether a group has a connected majority only together with some of these nodes.
+    pub fn needs_any_of(&self, nodes: &BTreeSet<MemberId>) -> bool {
+        let needs = |configuration: Configuration| {
+            self.peers.has_connected_majority(&configuration, &BTreeSet::new())
+                && !self.peers.has_connected_majority(&configuration, nodes)
+        };
+        !nodes.is_empty() && self.groups.ids().map(|group| self.configuration(group)).any(needs)
+    }
+
     /// Whether no leader has announced a shard, and its unreachable replicas can be most of its voters. The assigned voters
     /// replace lost nodes by learners, but a shard without a leader cannot.
     fn may_have_lost_voters(&self, group: GroupId, is_reachable: impl Fn(MemberId) -> bool) -> bool {
@@ -245,7 +254,9 @@ impl Membership {
         needed.retain(|&member| self.may_be_in_shard(&map, member));
         let metadata_replicas = [&map.members[..], &needed].concat();
         self.move_guard.update(&self.groups, &map, &needed);
+        let is_removed = self.peers.leaving().contains(&self.peers.me());
         self.groups.with_node(|node, _| {
+            node.set_removed(is_removed);
             node.set_standbys(map.rules.standbys.clone());
             node.set_lost(lost);
             for (group, Assignment { voters, leader }) in self.groups.ids().zip(&map.assignments) {
@@ -298,15 +309,15 @@ impl Membership {
         self.groups.table().shard_ids().any(|shard| self.may_contain(map, shard, member))
     }
 
-    /// Records which removed members can still vote. They stay replicas of the metadata for that time.
-    pub(super) fn update_leaving(&self, removed: &BTreeSet<u64>) {
+    /// The removed members that can still vote. They stay replicas of the metadata for that time.
+    pub(super) fn leaving_among(&self, removed: &BTreeSet<u64>) -> BTreeSet<u64> {
         let replicas = self.groups.view(METADATA).map(|view| view.configuration.members()).unwrap_or_default();
-        self.peers.set_leaving(&replicas.into_iter().map(MemberId::raw).filter(|it| removed.contains(it)).collect());
+        replicas.into_iter().map(MemberId::raw).filter(|it| removed.contains(it)).collect()
     }
 
     /// Takes removed members out of the metadata group once no shard needs them. It is called periodically.
     pub fn release_removed_members(&self, removed: &BTreeSet<u64>) {
-        self.update_leaving(removed);
+        self.peers.set_leaving(&self.leaving_among(removed));
         if !self.removed_members().is_empty() {
             self.update_placement();
         }

@@ -50,7 +50,7 @@ impl Peers {
     }
 
     fn has_current_member_known_below(&self, level: FeatureLevel) -> bool {
-        let nodes = self.members.read();
+        let nodes = self.member_records();
         let known = self.levels.known.read();
         nodes.keys().any(|member| *member != self.me.raw() && known.is_below(*member, level))
     }
@@ -64,23 +64,23 @@ impl Peers {
     /// The name of a member that is not known to have this level, or of a removed one that can still vote and lacks it.
     pub fn member_below(&self, level: FeatureLevel) -> Option<Box<str>> {
         let current = {
-            let nodes = self.members.read();
+            let nodes = self.member_records();
             let known = self.levels.known.read();
             let mut others = nodes.iter().filter(|(member, _)| **member != self.me.raw());
             others.find(|(member, _)| known.of(**member) < level).map(|(_, node)| node.name.clone())
         };
         current.or_else(|| {
             let node = self.leaving_below(level)?;
-            let name = self.name_of(node).unwrap_or_else(|| node.to_string());
+            let name = self.any_name(node).unwrap_or_else(|| node.to_string());
             Some(format!("{name} (removed, but still a replica)").into())
         })
     }
 
     /// A removed member that can still vote, and has announced a lower level.
     fn leaving_below(&self, level: FeatureLevel) -> Option<MemberId> {
-        let leaving = self.leaving.read().clone();
+        let leaving = self.leaving();
         let known = self.levels.known.read();
-        leaving.into_iter().find(|node| known.is_below(*node, level)).and_then(MemberId::from_raw)
+        leaving.into_iter().find(|node| known.is_below(node.raw(), level))
     }
 
     /// Checks that every member can apply a change whose `setting` has a duration that does not fit into 32 bits.
@@ -126,10 +126,10 @@ impl Peers {
     /// Records the levels in a node's status message.
     pub(crate) fn levels_received(&self, from: MemberId, level: FeatureLevel, others: &[(u64, FeatureLevel)]) {
         let changed = {
-            let leaving = self.leaving.read().clone();
-            let nodes = self.members.read();
-            let is_member =
-                |member| member != self.me.raw() && (nodes.contains_key(&member) || leaving.contains(&member));
+            let members = self.members.read();
+            let is_member = |member| {
+                member != self.me.raw() && (members.records().contains_key(&member) || members.is_leaving(member))
+            };
             self.levels.known.write().update(from.raw(), level, others, is_member)
         };
         self.update_common_level();
@@ -158,18 +158,18 @@ impl Peers {
     pub(super) fn update_common_level(&self) {
         let connected: Vec<u64> =
             self.states.read().iter().filter(|peer| peer.has_announced()).map(|peer| peer.member.raw()).collect();
-        let nodes = self.members.read();
-        let leaving = self.leaving.read().clone();
+        let members = self.members.read();
+        let nodes = members.records();
         // The write lock orders concurrent updates.
         let known = self.levels.known.write();
         let admission_level = FeatureLevel(self.lowest_levels.admission.load(Ordering::Acquire));
         // An unknown level must not count, because the node may never connect again. It could then block its own replacement.
         let is_counted =
             |node: &u64| known.is_below(*node, FeatureLevel::CURRENT) && known.of(*node) >= admission_level;
-        let leaving = leaving.into_iter().filter(is_counted);
-        let members = nodes.keys().copied().filter(|member| *member != self.me.raw()).chain(leaving);
+        let leaving = members.leaving().map(MemberId::raw).filter(is_counted);
+        let others = nodes.keys().copied().filter(|member| *member != self.me.raw()).chain(leaving);
         let own = if nodes.is_empty() { FeatureLevel::BASE } else { FeatureLevel::CURRENT };
-        let lowest = known.lowest(members, &connected, admission_level).min(own);
+        let lowest = known.lowest(others, &connected, admission_level).min(own);
         self.lowest_levels.common.store(lowest.0, Ordering::Release);
     }
 }

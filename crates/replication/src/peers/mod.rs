@@ -4,6 +4,7 @@ mod disk_alarms;
 mod exchange_link;
 mod features;
 mod links;
+mod members;
 mod pause_detector;
 mod requests;
 mod round_trips;
@@ -20,7 +21,7 @@ use cluster::wire::{Class, Outgoing, encode_user};
 use cluster::{Configuration, MemberId};
 use inboxes::{ReplyKey, names};
 use metadata::{NodeRecord, OwnerNode};
-use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use parking_lot::{MappedRwLockReadGuard, Mutex, RwLock, RwLockReadGuard};
 use rustc_hash::FxHashMap;
 use storage::Snapshots;
 use tokio::sync::mpsc;
@@ -30,6 +31,7 @@ use topology::StateChange;
 use self::disk_alarms::DiskAlarms;
 pub use self::exchange_link::ExchangeLink;
 use self::links::Links;
+use self::members::Members;
 use self::pause_detector::PauseDetector;
 use self::requests::Requests;
 pub use self::requests::{IncomingRequest, MAX_QUEUED_REQUESTS};
@@ -108,10 +110,8 @@ pub struct Peers {
     links: RwLock<FxHashMap<MemberId, Arc<Link>>>,
     /// One element per node, in the order of their first links.
     states: RwLock<Vec<PeerState>>,
-    /// The members by raw ID, from the applied metadata. Empty until that is known. Locked before `levels`.
-    members: RwLock<BTreeMap<u64, NodeRecord>>,
-    /// The raw IDs of the removed members that can still vote and lead. No other lock is taken while it is held.
-    leaving: RwLock<BTreeSet<u64>>,
+    /// Locked before `levels`, and never together with `states`.
+    members: RwLock<Members>,
     /// The members that the applied metadata lists as standbys.
     standbys: RwLock<BTreeSet<MemberId>>,
     /// The feature levels of the other nodes.
@@ -165,7 +165,6 @@ impl Peers {
             links: RwLock::default(),
             states: RwLock::default(),
             members: RwLock::default(),
-            leaving: RwLock::default(),
             standbys: RwLock::default(),
             levels: Arc::new(StoredLevels::load(snapshots)),
             lowest_levels: features::LowestLevels::default(),
@@ -266,12 +265,62 @@ impl Peers {
 
     /// All members, including this node.
     pub fn members(&self) -> Vec<MemberId> {
-        self.members.read().keys().copied().filter_map(MemberId::from_raw).collect()
+        self.members.read().ids().collect()
+    }
+
+    /// The removed members that can still vote and lead.
+    pub fn leaving(&self) -> Vec<MemberId> {
+        self.members.read().leaving().collect()
+    }
+
+    /// The members, and the leaving nodes that have not been down for more than a few seconds. An operator removes a lost node so that
+    /// the cluster no longer waits for it.
+    pub fn participants(&self) -> Vec<MemberId> {
+        let members = self.members.read();
+        let (mut nodes, leaving) = (Vec::from_iter(members.ids()), Vec::from_iter(members.leaving()));
+        drop(members);
+        let timeout = self.timeouts().scale(UNRESPONSIVE_AFTER);
+        nodes.extend(leaving.into_iter().filter(|node| self.downtime(*node) <= timeout));
+        nodes
+    }
+
+    /// Whether the cluster has at most one [participant](Self::participants).
+    pub fn is_single_node(&self) -> bool {
+        self.participants().len() <= 1
     }
 
     /// The name of a member.
     pub fn member_name(&self, member: MemberId) -> Option<String> {
-        self.members.read().get(&member.raw()).map(|node| node.name.to_string())
+        self.member_records().get(&member.raw()).map(|node| node.name.to_string())
+    }
+
+    /// The name of a member or of any other node, for listings and errors.
+    pub fn any_name(&self, node: MemberId) -> Option<String> {
+        self.member_name(node)
+            .or_else(|| (node == self.me).then(|| self.settings.name.clone()))
+            .or_else(|| self.name_of(node))
+            .or_else(|| Some(self.leaving_record(node)?.name.into()))
+    }
+
+    pub(crate) fn member_records(&self) -> MappedRwLockReadGuard<'_, BTreeMap<u64, NodeRecord>> {
+        RwLockReadGuard::map(self.members.read(), Members::records)
+    }
+
+    /// The name and address that a leaving node had as a member.
+    pub(crate) fn leaving_record(&self, node: MemberId) -> Option<NodeRecord> {
+        self.members.read().leaving_record(node).cloned()
+    }
+
+    pub(crate) fn set_members(&self, members: &BTreeMap<u64, NodeRecord>, leaving: &BTreeSet<u64>) {
+        self.members.write().set(members, leaving);
+        self.update_common_level();
+    }
+
+    pub(crate) fn set_leaving(&self, leaving: &BTreeSet<u64>) {
+        let is_changed = self.members.write().set_leaving(leaving);
+        if is_changed {
+            self.update_common_level();
+        }
     }
 
     /// Whether the cluster treats a member as a standby.
@@ -296,40 +345,15 @@ impl Peers {
         self.connected_in_cluster().into_iter().filter(|member| !self.is_standby(*member)).collect()
     }
 
-    /// The connected nodes that are or were members. A removed member can still be a voter.
+    /// The connected nodes that are or were members. A refused node stays connected, and must not affect the members.
     pub fn connected_in_cluster(&self) -> Vec<MemberId> {
-        let (mut connected, unadmitted) = (self.connected(), self.unadmitted());
-        connected.retain(|member| !unadmitted.contains(member));
-        connected
-    }
-
-    /// The connected nodes that the cluster has never admitted. A refused node stays connected, and must not affect the members.
-    fn unadmitted(&self) -> Vec<MemberId> {
+        let with_data = |peer: &PeerState| peer.is_up.then_some((peer.member, peer.has_data));
+        let mut connected: Vec<_> = self.states.read().iter().filter_map(with_data).collect();
+        let members = self.members.read();
         // A node with data was admitted, even if this node has not applied that yet.
-        let mut nodes: Vec<MemberId> =
-            self.states.read().iter().filter(|peer| peer.is_up && !peer.has_data).map(|peer| peer.member).collect();
-        nodes.retain(|node| {
-            let members = self.members.read();
-            !members.is_empty() && !members.contains_key(&node.raw())
-        });
-        nodes.retain(|node| !self.leaving.read().contains(&node.raw()));
-        nodes
-    }
-
-    pub(crate) fn member_records(&self) -> RwLockReadGuard<'_, BTreeMap<u64, NodeRecord>> {
-        self.members.read()
-    }
-
-    pub(crate) fn set_members(&self, members: &BTreeMap<u64, NodeRecord>) {
-        self.members.write().clone_from(members);
-        self.update_common_level();
-    }
-
-    pub(crate) fn set_leaving(&self, leaving: &BTreeSet<u64>) {
-        if *self.leaving.read() != *leaving {
-            self.leaving.write().clone_from(leaving);
-            self.update_common_level();
-        }
+        connected
+            .retain(|(node, has_data)| *has_data || members.may_be_member(*node) || members.is_leaving(node.raw()));
+        connected.into_iter().map(|(node, _)| node).collect()
     }
 
     /// The nodes that have connected since this node started.
@@ -355,21 +379,27 @@ impl Peers {
 
     /// The union of the connected members' resource alarms. A refused or removed node can stay connected, but no listing shows its alarms.
     pub fn alarms_of_others(&self) -> u8 {
-        self.alarms_of_members_and(|_| false)
+        self.alarms_of(Members::may_be_member).fold(0, |all, (_, alarms)| all | alarms)
     }
 
-    /// As [`Self::alarms_of_others`], but with the removed members that can still vote.
+    /// As [`Self::alarms_of_others`], but with the leaving nodes.
     pub fn alarms_of_replicas(&self) -> u8 {
-        self.alarms_of_members_and(|node| self.leaving.read().contains(&node))
+        let reports = self.alarms_of(|members, node| members.may_be_member(node) || members.is_leaving(node.raw()));
+        reports.fold(0, |all, (_, alarms)| all | alarms)
     }
 
-    fn alarms_of_members_and(&self, is_counted: impl Fn(u64) -> bool) -> u8 {
-        let with_alarm =
-            |peer: &PeerState| (peer.is_up && peer.alarms != 0).then_some((peer.member.raw(), peer.alarms));
+    /// The connected leaving nodes that report this alarm.
+    pub fn leaving_with_alarm(&self, alarm: u8) -> BTreeSet<MemberId> {
+        let reports = self.alarms_of(|members, node| members.is_leaving(node.raw()));
+        reports.filter(|(_, alarms)| alarms & alarm != 0).map(|(node, _)| node).collect()
+    }
+
+    fn alarms_of(&self, is_counted: fn(&Members, MemberId) -> bool) -> impl Iterator<Item = (MemberId, u8)> {
+        let with_alarm = |peer: &PeerState| (peer.is_up && peer.alarms != 0).then_some((peer.member, peer.alarms));
         let mut reports: Vec<_> = self.states.read().iter().filter_map(with_alarm).collect();
         let members = self.members.read();
-        reports.retain(|(node, _)| members.is_empty() || members.contains_key(node) || is_counted(*node));
-        reports.into_iter().fold(0, |all, (_, alarms)| all | alarms)
+        reports.retain(|(node, _)| is_counted(&members, *node));
+        reports.into_iter()
     }
 
     /// Records which nodes have the frozen disk alarm. `alarm` is the bit by which a peer reports it. Call it periodically.

@@ -62,8 +62,12 @@ impl ShardContext {
 
     /// Whether a queue has a running leader.
     pub fn has_leader(&self, queue: &QueueRecord) -> bool {
-        let place = self.place_of(queue);
-        place.leader.is_some_and(|leader| place.online.contains(&leader))
+        let Some(shard) = queue.location.shard() else {
+            let place = self.place_of(queue);
+            return place.leader.is_some_and(|leader| place.online.contains(&leader));
+        };
+        let peers = self.peers();
+        self.groups().leader(shard).is_some_and(|leader| leader == peers.me() || peers.connected().contains(&leader))
     }
 
     fn place_of(&self, queue: &QueueRecord) -> Place {
@@ -84,7 +88,7 @@ impl ShardContext {
         let online = voters.iter().filter(|(_, voter)| *voter == peers.me() || connected.contains(voter));
         Place {
             // A node that is leaving is no longer a member.
-            leader: self.groups().leader(shard).and_then(|it| peers.member_name(it).or_else(|| peers.name_of(it))),
+            leader: self.groups().leader(shard).and_then(|it| peers.any_name(it)),
             online: online.map(|(name, _)| name.clone()).collect(),
             members: voters.into_iter().map(|(name, _)| name).collect(),
             voter_count,

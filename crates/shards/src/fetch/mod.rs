@@ -88,17 +88,18 @@ pub async fn has_loss_record(context: &ShardContext, shard_id: ShardId, members:
     result
 }
 
-/// The members that have a replica of a shard, or may have one.
+/// The nodes that have a replica of a shard, or may have one.
 ///
 /// This node's Raft configuration and its metadata can each be behind, so a member is omitted only if both omit it. A former replica
 /// is no source, because it can have another history after a forced recovery of the shard.
 pub(crate) fn possible_replicas(context: &ShardContext, shard: ShardId) -> Vec<MemberId> {
-    let (configuration, mut members) = (context.groups().configuration(shard), context.peers().members());
+    let (configuration, mut nodes) = (context.groups().configuration(shard), context.peers().participants());
     if let Some(configuration) = configuration.filter(|it| !it.is_empty()) {
-        let map = context.membership().shard_map();
-        members.retain(|member| configuration.contains(*member) || map.has_replica(shard, *member) != Some(false));
+        let (map, leaving) = (context.membership().shard_map(), context.peers().leaving());
+        let is_assigned = |node: MemberId| !leaving.contains(&node) && map.has_replica(shard, node) != Some(false);
+        nodes.retain(|node| configuration.contains(*node) || is_assigned(*node));
     }
-    members
+    nodes
 }
 
 /// The epoch of this node's replica. A returning node can have an earlier one without knowing it.

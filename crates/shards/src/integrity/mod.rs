@@ -74,7 +74,7 @@ async fn remove_former_member(shards: &Shards, former: MemberId) {
 
 /// Whether this node can repair a subject. Messages and stream chunks need another replica.
 fn can_repair(shards: &Shards, subject: &Subject) -> bool {
-    !matches!(subject, Subject::Messages(_) | Subject::Stream { .. }) || shards.peers().members().len() > 1
+    !matches!(subject, Subject::Messages(_) | Subject::Stream { .. }) || !shards.peers().is_single_node()
 }
 
 /// Removes the findings of bad blocks that this node cannot repair and that are readable again. Blocks.

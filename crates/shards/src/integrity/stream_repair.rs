@@ -130,7 +130,7 @@ async fn end_of_unrepairable_start(shards: &Shards, stream: &Arc<Stream>, offset
         return Ok(None);
     }
     let (id, peers) = (QueueId(stream.id()), shards.peers());
-    if peers.members().iter().all(|member| *member == peers.me()) {
+    if peers.is_single_node() {
         return Ok(Some(u64::MAX));
     }
     let Some(fetcher) = fetcher_of(shards, id) else { return Ok(None) };
@@ -174,7 +174,7 @@ async fn patch_from_any_node(
     defect: Defect,
 ) -> io::Result<Option<Defect>> {
     let peers = shards.peers();
-    let replicas = shard_of(shards, id).map_or_else(|| peers.members(), |shard| possible_replicas(shards, shard));
+    let replicas = shard_of(shards, id).map_or_else(|| peers.participants(), |shard| possible_replicas(shards, shard));
     let sources: Vec<MemberId> = peers.connected().into_iter().filter(|member| replicas.contains(member)).collect();
     let fetcher = fetcher_of(shards, QueueId(id));
     for &member in &sources {

@@ -1,0 +1,117 @@
+//! A forgotten node keeps its votes until its replacements have caught up. It can be running for that time.
+
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, kill_process};
+use warrenmq_tests::cluster::Cluster;
+use warrenmq_tests::disk::SmallDisk;
+use warrenmq_tests::{Starting, eventually};
+
+use crate::scaling::{await_placement, join, leader_of, publish_to_all, shards};
+
+const SHARDS: usize = 12;
+/// No catch-up completes at this rate.
+const SLOW_CATCH_UP: &str = "catch_up.max_rate = 1\n";
+
+/// A forgotten node that is running again. It is stopped at the end of the test.
+struct Removed(Option<Starting>);
+
+impl Removed {
+    #[track_caller]
+    fn restart(cluster: &mut Cluster, number: usize, name: &str) -> Self {
+        cluster.stop(number);
+        eventually("the node is removed", || {
+            cluster.node(0).ctl(&["forget_cluster_node", name, "--timeout", "2"]);
+            !cluster.status(0).contains(&format!("{name}: leads"))
+        });
+        let node = Starting::begin(cluster.setup(number).clone());
+        let has_learned =
+            || matches!(node.ctl(&["cluster_status"]), (0, text) if !text.contains(&format!("{name}: leads")));
+        eventually("the node has applied its removal", has_learned);
+        Self(Some(node))
+    }
+
+    fn node(&self) -> &Starting {
+        self.0.as_ref().expect("the node runs until the end of the test")
+    }
+
+    fn pid(&self) -> Pid {
+        let (_, text) = self.node().ctl(&["eval", "os:getpid()."]);
+        text.trim().trim_matches('"').parse().ok().and_then(Pid::from_raw).expect("a process ID")
+    }
+}
+
+impl Drop for Removed {
+    fn drop(&mut self) {
+        if let Some(node) = self.0.take() {
+            node.ctl(&["stop"]);
+            drop(node.end());
+        }
+    }
+}
+
+/// Four nodes with three replicas per shard. Node `d` is forgotten, and uses `disk` if there is one.
+fn start_with_removed_voter(disk: Option<&SmallDisk>) -> (Cluster, Removed) {
+    let config = format!(
+        "{SLOW_CATCH_UP}cluster.replication_factor = 3\ncluster.shards = {SHARDS}\nmessage_log.file_size = 1MiB\n\
+         disk_free_limit.absolute = 1MiB\n"
+    );
+    let mut cluster = Cluster::start_many(&vec![config; 4], |setup| {
+        if let Some(disk) = disk.filter(|_| setup.data_dir.as_ref().is_some_and(|dir| dir.ends_with("d"))) {
+            setup.data_dir = Some(disk.data_dir());
+        }
+    });
+    await_placement(cluster.node(0), "abcd", 3);
+    publish_to_all(cluster.node(0), SHARDS, &"x".repeat(100_000));
+    let removed = Removed::restart(&mut cluster, 3, "d");
+    (cluster, removed)
+}
+
+#[test]
+fn a_removed_voter_leaves_the_leadership_to_the_members() {
+    let (cluster, _removed) = start_with_removed_voter(None);
+    // A node takes over from members that are catching up within about a second.
+    let mut since = Instant::now();
+    eventually("only members lead for four seconds", || {
+        if shards(cluster.node(0)).iter().any(|shard| leader_of(shard) == Some(3)) {
+            since = Instant::now();
+        }
+        since.elapsed() > Duration::from_secs(4)
+    });
+}
+
+#[test]
+fn the_full_log_of_a_removed_voter_blocks_no_publisher() {
+    let Some(disk) = SmallDisk::mount(24) else { return };
+    let (cluster, _removed) = start_with_removed_voter(Some(&disk));
+    disk.fill(0);
+    (0..10).for_each(|_| publish_to_all(cluster.node(0), SHARDS, &"x".repeat(100_000)));
+    disk.empty();
+}
+
+#[test]
+fn two_removed_voters_elect_a_leader_without_a_node_list() {
+    let mut cluster = Cluster::empty();
+    cluster.start_single("a@one");
+    ["b@two", "c@three"].into_iter().for_each(|name| join(&mut cluster, name, "", 0));
+    await_placement(cluster.node(0), "abc", 3);
+    publish_to_all(cluster.node(0), SHARDS, &"x".repeat(100_000));
+    ["d@four", "e@five"].into_iter().for_each(|name| join(&mut cluster, name, SLOW_CATCH_UP, 0));
+    let removed = [(2, "c@three"), (1, "b@two")].map(|(number, name)| Removed::restart(&mut cluster, number, name));
+    // The two nodes have connected while they replayed their logs. A pause ends that connection.
+    let (pid, logged) = (removed[0].pid(), cluster.node(0).log().len());
+    kill_process(pid, Signal::STOP).expect("the node is a child process");
+    let mut closed_at = None;
+    let deadline = Instant::now() + Duration::from_secs(30);
+    // Each node times out up to one status interval later than the first.
+    while closed_at.is_none_or(|at: Instant| at.elapsed() < Duration::from_secs(2)) && Instant::now() < deadline {
+        cluster.node(0).ctl(&["ping"]);
+        closed_at = closed_at.or(cluster.node(0).log()[logged..].contains("node down").then(Instant::now));
+    }
+    kill_process(pid, Signal::CONT).expect("the node is a child process");
+    assert!(closed_at.is_some(), "the paused node has lost its connections");
+    cluster.kill(0);
+    eventually("a removed voter leads a shard", || {
+        shards(cluster.node(3)).iter().any(|shard| matches!(leader_of(shard), Some(1 | 2)))
+    });
+}
