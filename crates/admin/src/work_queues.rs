@@ -93,8 +93,12 @@ impl Admin {
         self.require_work_queues("queue updates")?;
         let changes = values::bounded_table(changes).map_err(|error| AdminError::Invalid(error.to_string()))?;
         let (changes, deadline) = (FieldTable::from(changes), Instant::now() + LEADER_TIMEOUT);
-        while Instant::now() < deadline && self.node.catch_up(LEADER_TIMEOUT).await {
-            let record = self.find_queue(vhost, name)?;
+        let mut first = self.find_queue(vhost, name).ok();
+        while Instant::now() < deadline && self.node.catch_up(LEADER_TIMEOUT).await && !self.is_disconnected() {
+            let record = match &first {
+                Some(first) => self.find_same_queue(vhost, first)?,
+                None => Arc::clone(first.insert(self.find_queue(vhost, name)?)),
+            };
             let found = self.node.vhost(vhost).ok_or_else(|| AdminError::NoSuchVhost(vhost.to_owned()))?;
             let merged = found.read().merge_queue_arguments(&record, &changes).map_err(AdminError::from)?;
             if let Some(arguments) = merged {

@@ -148,6 +148,10 @@ pub(super) async fn answer(app: &App, mut admin: Admin, request: &Request) -> Re
     } else if changes_definitions(&request.command) {
         app.broker.node().catch_up_for_change().await.map_err(AdminError::from)?;
     }
+    // A command must not start after its client has timed out.
+    if admin.is_disconnected() {
+        return Err(AdminError::Unavailable("the client has disconnected, so nothing was changed".to_owned()).into());
+    }
     match request.command.as_str() {
         "add_user" | "delete_user" | "change_password" | "clear_password" | "authenticate_user" | "set_user_tags"
         | "list_users" | "set_user_limits" | "clear_user_limits" | "list_user_limits" => {
