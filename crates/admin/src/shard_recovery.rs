@@ -8,7 +8,7 @@ use cluster::placement::Recovery;
 use cluster::{Configuration, MAX_EPOCH, MemberId, epoch_of};
 use durable::shard_group;
 use node::placement::request_recovery;
-use replication::{ClusterNode, FeatureLevel, PeerRequest, request_directly};
+use replication::{FeatureLevel, PeerRequest, request_directly};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use storage::Term;
@@ -55,11 +55,10 @@ struct ReplicaEnd {
 }
 
 /// Fails if another node reaches one of the nodes that this node does not.
-fn ensure_down(unreachable: &[ClusterNode], is_reached: impl Fn(MemberId) -> bool) -> Result<(), String> {
-    let Some(node) = unreachable.iter().find(|node| is_reached(node.member)) else { return Ok(()) };
+fn ensure_down(unreachable: &[(MemberId, String)], is_reached: impl Fn(MemberId) -> bool) -> Result<(), String> {
+    let Some((_, name)) = unreachable.iter().find(|(node, _)| is_reached(*node)) else { return Ok(()) };
     Err(format!(
-        "node {} is running, but is not connected to this node. Run the command on a node that reaches it, or stop it",
-        node.name
+        "node {name} is running, but is not connected to this node. Run the command on a node that reaches it, or stop it"
     ))
 }
 
@@ -110,6 +109,11 @@ impl Admin {
         let me = self.node.peers().me();
         let others = self.node.membership().nodes().into_iter().filter(|node| node.member != me);
         let (running, unreachable): (Vec<_>, Vec<_>) = others.partition(|node| node.is_running);
+        let mut unreachable: Vec<_> = unreachable.into_iter().map(|node| (node.member, node.name)).collect();
+        // A removed node can have the only replica.
+        let (mut removed, connected) = (self.node.peers().leaving(), self.node.peers().connected());
+        removed.retain(|node| *node != me && !connected.contains(node));
+        unreachable.extend(removed.into_iter().map(|node| (node, self.name_of(node))));
         ensure_down(&unreachable, |member| self.node.peers().is_reached_by_peer(member))?;
         let mut running: Vec<_> = running.into_iter().map(|node| (node.member, node.name)).collect();
         let leaving = self.leaving_replicas(shard);
