@@ -221,11 +221,11 @@ impl Admin {
     /// [`Self::browse`] for an operation that has its own audit record.
     pub(crate) async fn read_page(&mut self, vhost: &str, queue: &str, browse: &Browse) -> Result<Page, AdminError> {
         let Browse { from, count, payload_bytes, .. } = *browse;
-        let (filter, id) = (browse.filter.to_json(), self.find_queue(vhost, queue)?.id);
+        let (filter, first) = (browse.filter.to_json(), self.find_queue(vhost, queue)?);
         let request = BrowseRequest {
             vhost: vhost.into(),
             queue: queue.into(),
-            queue_id: Some(id.0),
+            queue_id: Some(first.id.0),
             from,
             count,
             payload_bytes,
@@ -233,16 +233,15 @@ impl Admin {
         };
         let question = Request::Browse(request).encode();
         for _ in 0..TRIES {
-            let record = self.find_queue(vhost, queue)?;
-            // A later queue of this name can be in a new virtual host, to which the client has no access.
-            if record.id != id {
-                return Err(crate::queues::no_queue(vhost, queue));
-            }
+            let record = self.find_same_queue(vhost, &first)?;
             if record.kind == QueueKind::Stream {
                 return self.browse_stream(&record, browse).await;
             }
             let page = match self.host_of(record.location) {
-                Some(host) => self.browse_there(host, question.clone()).await,
+                Some(host) => match self.browse_there(host, question.clone()).await {
+                    Some(page) if self.may_trust_page(host, vhost, &record).await => Some(page),
+                    _ => None,
+                },
                 None => self.browse_here(&record, browse).await.ok(),
             };
             if let Some(page) = page {
@@ -264,6 +263,12 @@ impl Admin {
                 self.node.groups().leader(shard).filter(|&leader| leader != self.node.peers().me())
             }
         }
+    }
+
+    /// Whether a page of `host` is from this queue. An earlier release ignores the ID in the request, and reads any queue of that name.
+    async fn may_trust_page(&self, host: MemberId, vhost: &str, queue: &QueueRecord) -> bool {
+        self.node.peers().peer_supports(host, inboxes::FeatureLevel::FENCED_CHANGES)
+            || self.node.catch_up(RESPONSE_TIMEOUT).await && self.find_same_queue(vhost, queue).is_ok()
     }
 
     async fn browse_there(&self, host: MemberId, question: Bytes) -> Option<Page> {

@@ -470,6 +470,12 @@ impl Admin {
         record.ok_or_else(|| no_queue(vhost, name))
     }
 
+    /// Finds a queue again after a wait. A later queue of its name can be in a new virtual host, to which the client has no access.
+    pub(crate) fn find_same_queue(&self, vhost: &str, queue: &QueueRecord) -> Result<Arc<QueueRecord>, AdminError> {
+        let current = self.find_queue(vhost, &queue.name)?;
+        if current.id == queue.id { Ok(current) } else { Err(no_queue(vhost, &queue.name)) }
+    }
+
     /// The exchanges of a virtual host.
     ///
     /// # Errors

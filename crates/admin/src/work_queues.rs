@@ -1,5 +1,6 @@
 //! Pauses and updates queues, and lists their message groups.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use amqp::{AMQPValue, FieldTable};
@@ -187,9 +188,9 @@ impl Admin {
 
     /// Returns `None` after [`LEADER_TIMEOUT`].
     async fn ask_leader(&self, vhost: &str, name: &str, count: usize) -> Result<Option<LeaderResponse>, AdminError> {
-        let deadline = Instant::now() + LEADER_TIMEOUT;
+        let (first, deadline) = (self.find_queue(vhost, name)?, Instant::now() + LEADER_TIMEOUT);
         while Instant::now() < deadline {
-            let record = self.find_queue(vhost, name)?;
+            let record = self.find_same_queue(vhost, &first)?;
             let response = match self.host_of(record.location) {
                 None => self.respond_as_leader(record.id, count).await,
                 Some(leader) => {

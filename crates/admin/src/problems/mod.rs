@@ -148,8 +148,13 @@ impl Admin {
 
     /// The problems of one queue, most severe first. [`Self::problems`] can omit them if other queues are worse.
     pub async fn queue_problems(&mut self, vhost: &str, queue: &str) -> Vec<Value> {
+        let Ok(record) = self.find_queue(vhost, queue) else { return Vec::new() };
         let own = self.own_queue_problems(vhost, queue).await;
         let mut all = self.with_others(own, &Request::QueueProblems { vhost: vhost.into(), queue: queue.into() }).await;
+        // The other nodes have resolved the name when the request arrived.
+        if self.find_same_queue(vhost, &record).is_err() {
+            return Vec::new();
+        }
         all.sort_by_key(rank);
         all
     }
