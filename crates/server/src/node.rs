@@ -274,9 +274,12 @@ pub(crate) async fn leave_cluster(
 ) -> anyhow::Result<Removal> {
     let broker = Broker::start(settings(config)?)?;
     let no_majority = || {
+        if broker.node().membership().is_awaiting_admission() {
+            return "this node has not completed its join, and has no data of the cluster. Use force_reset".to_owned();
+        }
         format!(
             "a majority of the cluster's nodes is not reachable. Start the other nodes ({}). If they are permanently lost, \
-             `warrenmq recover` keeps this node's data in service. If this node never completed its join, use force_reset",
+             `warrenmq recover` keeps this node's data in service.",
             broker.admin().other_members().join(", ")
         )
     };

@@ -303,6 +303,32 @@ fn a_node_leaves_without_the_others_only_by_force() {
     assert_eq!(node.ctl_ok(&["list_queues", "name"]).trim(), "");
 }
 
+#[test]
+fn a_join_is_refused_while_a_member_of_that_name_runs() {
+    let mut cluster = Cluster::empty();
+    let (a, b) = (cluster.start_single("a@one"), cluster.start_single("b@two"));
+    join(cluster.node(b), cluster.address(a));
+    are_complete(cluster.node(b), &["a@one", "b@two"]);
+    let mut setup = Setup { data_dir: None, ..cluster.setup(b).clone() };
+    let listen = setup.arguments.iter_mut().find(|word| *word == cluster.address(b)).expect("the node has an address");
+    *listen = free_address().to_string().into();
+    let (_, refusal) = Node::start_as(setup).ctl_fails(&["join_cluster", cluster.address(a), "--timeout", "20"]);
+    assert!(refusal.contains("is running under this node's name"), "{refusal}");
+}
+
+#[test]
+fn a_reset_names_the_remedy_for_an_incomplete_join() {
+    let mut cluster = Cluster::empty();
+    let (a, b) = (cluster.start_single("a@one"), cluster.start_single("b@two"));
+    cluster.node(b).ctl_ok(&["stop_app"]);
+    cluster.node(b).ctl_ok(&["join_cluster", cluster.address(a)]);
+    cluster.kill(a);
+    cluster.node(b).ctl_fails(&["start_app", "--timeout", "3"]);
+    cluster.node(b).ctl_ok(&["stop_app"]);
+    let (_, refusal) = cluster.node(b).ctl_fails(&["reset"]);
+    assert!(refusal.contains("Use force_reset"), "{refusal}");
+}
+
 /// A single node restarts for the first join request, which interrupts the requests of other nodes.
 #[test]
 fn a_join_waits_for_a_node_that_is_restarting() {

@@ -74,11 +74,7 @@ impl Driver {
     /// Whether this node waits for admission to a cluster that no longer exists. That happens if the node that it has joined gives way to a
     /// third one. This node has no data then, and each other node that it knows is running, either without data or in another cluster.
     pub fn is_cluster_dissolved(&self) -> bool {
-        let formation = self.membership.formation();
-        let is_joining = !formation.is_forming()
-            && formation.founders().is_empty()
-            && !self.groups.ids().any(|group| self.groups.has_entries(group));
-        if !is_joining {
+        if !self.membership.is_awaiting_admission() {
             return false;
         }
         let (peers, foreign) = (self.peers.list(), self.foreign_nodes.lock().clone());

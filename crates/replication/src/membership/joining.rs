@@ -68,6 +68,14 @@ pub enum JoinError {
         /// The address of the other node.
         address: String,
     },
+    /// This node would replace that member as soon as it stops.
+    #[error(
+        "the member at {address} is running under this node's name. Give this node another name, or stop that member to replace it"
+    )]
+    NameInUse {
+        /// The address of that member.
+        address: String,
+    },
     /// This node's configuration or data directory cannot be used.
     #[error(transparent)]
     Start(#[from] StartError),
@@ -142,6 +150,15 @@ async fn find_cluster(
     if let Some((_, first)) = contacts.first_mut() {
         // The announced address may not resolve here, but the operator's address does.
         *first = address.into();
+    }
+    for (_, address) in contacts.iter().filter(|(name, address)| **name == *own.name && !address.is_empty()) {
+        let probe = probe(credentials.clone(), temporary_identity(own)?, address.to_string(), cluster);
+        if let Ok(Ok(Some((node, _)))) = timeout(PEER_TIMEOUT, probe).await
+            && node.has_data
+            && node.name == own.name
+        {
+            return Err(JoinError::NameInUse { address: address.to_string() });
+        }
     }
     Ok((cluster, contacts))
 }

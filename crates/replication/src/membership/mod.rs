@@ -191,6 +191,13 @@ impl Membership {
         self.peers.settings().is_standby && self.formation.former_ids().is_empty()
     }
 
+    /// Whether this node has joined a cluster that has sent it no data yet.
+    pub fn is_awaiting_admission(&self) -> bool {
+        !self.formation.is_forming()
+            && self.formation.founders().is_empty()
+            && !self.groups.ids().any(|group| self.groups.has_entries(group))
+    }
+
     /// Takes the members and the removed members from the applied metadata.
     pub fn set_nodes(&self, nodes: &BTreeMap<u64, NodeRecord>, removed: &BTreeSet<u64>) {
         let me = self.peers.me().raw();
