@@ -1175,6 +1175,23 @@ fn join_slow_voter(cluster: &mut Cluster) {
 }
 
 #[test]
+fn a_future_standby_leaves_the_leadership_to_the_only_other_running_voter() {
+    let mut cluster = Cluster::start();
+    cluster.stop(2);
+    cluster.configure(2, "cluster.standby = true");
+    cluster.start_one(2);
+    cluster.is_whole();
+    cluster.kill(1);
+    let mut since = Instant::now();
+    eventually("the member leads all shards for six seconds", || {
+        if shards(cluster.node(0)).iter().any(|shard| leader_of(shard) != Some(0)) {
+            since = Instant::now();
+        }
+        since.elapsed() > Duration::from_secs(6)
+    });
+}
+
+#[test]
 fn a_member_does_not_become_a_standby_while_its_successor_catches_up() {
     let mut cluster = Cluster::start();
     join_slow_voter(&mut cluster);

@@ -33,6 +33,8 @@ const OUTREACHED_AFTER: u32 = 3;
 /// Replaces [`OUTREACHED_AFTER`] on a distant node. Round trips are sampled once per second, so its peers can take that much longer to
 /// report that they are distant too. It grows with the election timeout.
 const DISTANT_OUTREACHED_AFTER: Duration = Duration::from_secs(3);
+/// The lowest reach that a node reports. The lower values have other meanings.
+const MIN_REACH: u8 = NodeStatus::NOT_RECEIVING + 1;
 /// A disk counts as frozen when a write is overdue by this many election timeouts.
 const FROZEN_AFTER: u32 = 10;
 
@@ -64,9 +66,20 @@ impl Node {
         self.avoids_leadership = true;
     }
 
-    /// Sets whether the cluster has removed this node. It then avoids leadership while it still votes.
-    pub fn set_removed(&mut self, is_removed: bool) {
-        self.is_removed = is_removed;
+    /// Sets the nodes, this one included, that were removed or are about to become standbys. They lead only if no other voter can.
+    pub fn set_outgoing_nodes(&mut self, nodes: BTreeSet<MemberId>) {
+        self.outgoing_nodes = nodes;
+    }
+
+    /// See [`Self::set_outgoing_nodes`].
+    pub fn outgoing_nodes(&self) -> &BTreeSet<MemberId> {
+        &self.outgoing_nodes
+    }
+
+    /// Whether a peer is the better leader by its reach.
+    fn is_outreached_by(&self, peer: MemberId) -> bool {
+        let reach = self.peers.reach(peer);
+        reach > self.reach || (self.yields_on_tie && reach == self.reach && self.may_lead(peer))
     }
 
     /// Whether a node, this one or a peer, is about to stop.
@@ -108,7 +121,7 @@ impl Node {
 
     /// Whether a peer should receive leadership.
     fn may_lead(&self, peer: MemberId) -> bool {
-        self.peers.is_good(peer) && !self.clock_outliers.contains(&peer)
+        self.peers.is_good(peer) && !self.clock_outliers.contains(&peer) && !self.outgoing_nodes.contains(&peer)
     }
 
     /// Records the peers with a `full` log and those with a `frozen` disk. Call it periodically while there are any.
@@ -207,13 +220,15 @@ impl Node {
         let reached = members.iter().filter(|member| **member == self.me || self.peers.is_reachable(**member)).count();
         let reached = u8::try_from(reached).unwrap_or(u8::MAX);
         let can_replace = |peer: &MemberId| self.may_lead(*peer) && self.peers.reach(*peer) >= reached;
+        let is_outgoing = self.outgoing_nodes.contains(&self.me);
         let yields = self.is_starting
             || self.avoids_leadership
-            || self.is_removed
+            || is_outgoing
             || self.is_distant
             || (self.is_catching_up() && members.iter().any(can_replace));
-        self.reach = reached.saturating_sub(yields.into()).max(NodeStatus::NOT_RECEIVING + 1);
-        let is_outreached = members.iter().any(|member| self.peers.reach(*member) > self.reach);
+        self.reach = reached.saturating_sub(yields.into()).max(MIN_REACH);
+        self.yields_on_tie = is_outgoing && reached <= MIN_REACH;
+        let is_outreached = members.iter().any(|member| self.is_outreached_by(*member));
         self.outreached_since = is_outreached.then(|| self.outreached_since.unwrap_or(now));
         let is_due = now >= self.status_sent_at + interval;
         if is_due {
@@ -240,9 +255,11 @@ impl Node {
         let choose = |is_eligible: &dyn Fn(MemberId) -> bool| group.transferee(|it| candidates(it) && is_eligible(it));
         // A node that stops or cannot write prefers a peer with a wrong system clock to an election.
         let must_leave = self.draining || self.stalled_at.is_some();
+        let has_better_clock = |peer| self.clock_outliers.contains(&self.me) && !self.clock_outliers.contains(&peer);
         // A peer with a lower reach may be starting or catching up.
         choose(&|member| self.may_lead(member) && self.has_equal_reach(member))
             .or_else(|| choose(&|member| self.may_lead(member)))
+            .or_else(|| choose(&|member| has_better_clock(member) && self.peers.is_good(member)))
             .or_else(|| choose(&|member| must_leave && self.peers.is_good(member)))
             // A leader with a slow disk is better than one that stops.
             .or_else(|| choose(&|member| self.draining && self.is_only_slow(member)))
@@ -299,9 +316,8 @@ impl Node {
             .filter(|(_, group)| group.is_leading() && !group.is_transferring())
         {
             // The status of an unreachable peer is stale.
-            let reaches_more = |member| {
-                self.may_lead(member) && self.peers.is_reachable(member) && self.peers.reach(member) > self.reach
-            };
+            let reaches_more =
+                |member| self.may_lead(member) && self.peers.is_reachable(member) && self.is_outreached_by(member);
             let further = || group.transferee(reaches_more);
             let to = match unfit {
                 // A leader that is slow or drains is better than one with a frozen disk.

@@ -131,8 +131,10 @@ pub struct Node {
     is_starting: bool,
     /// See [`Node::avoid_leadership`].
     avoids_leadership: bool,
-    /// See [`Node::set_removed`].
-    is_removed: bool,
+    /// See [`Node::set_outgoing_nodes`].
+    outgoing_nodes: BTreeSet<MemberId>,
+    /// This node is outgoing, and reaches too few members to report a lower reach than its peer.
+    yields_on_tie: bool,
     /// When the disk was last found stalled. `None` after it has recovered.
     stalled_at: Option<Duration>,
     /// When each peer last had a full log or a frozen disk. A peer leaves it after `recovered_after`.
@@ -194,7 +196,8 @@ impl Node {
             draining: false,
             is_starting: false,
             avoids_leadership: false,
-            is_removed: false,
+            outgoing_nodes: BTreeSet::new(),
+            yields_on_tie: false,
             stalled_at: None,
             blocked_peers: BTreeMap::new(),
             frozen_peers: BTreeSet::new(),

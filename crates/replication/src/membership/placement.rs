@@ -254,9 +254,7 @@ impl Membership {
         needed.retain(|&member| self.may_be_in_shard(&map, member));
         let metadata_replicas = [&map.members[..], &needed].concat();
         self.move_guard.update(&self.groups, &map, &needed);
-        let is_removed = self.peers.leaving().contains(&self.peers.me());
         self.groups.with_node(|node, _| {
-            node.set_removed(is_removed);
             node.set_standbys(map.rules.standbys.clone());
             node.set_lost(lost);
             for (group, Assignment { voters, leader }) in self.groups.ids().zip(&map.assignments) {
@@ -318,8 +316,24 @@ impl Membership {
     /// Takes removed members out of the metadata group once no shard needs them. It is called periodically.
     pub fn release_removed_members(&self, removed: &BTreeSet<u64>) {
         self.peers.set_leaving(&self.leaving_among(removed));
+        self.update_outgoing_nodes();
         if !self.removed_members().is_empty() {
             self.update_placement();
+        }
+    }
+
+    /// Tells the Raft groups which voters should not lead.
+    fn update_outgoing_nodes(&self) {
+        let me = self.peers.me();
+        let future_standbys = self.peers.list().into_iter().filter(|peer| peer.wants_standby == Some(true));
+        let mut outgoing: BTreeSet<_> = future_standbys.map(|peer| peer.member).chain(self.peers.leaving()).collect();
+        outgoing.extend(self.wants_standby().then_some(me));
+        // An earlier release would transfer the leadership back.
+        if !self.peers.all_support(inboxes::FeatureLevel::FENCED_CHANGES) {
+            outgoing.remove(&me);
+        }
+        if self.groups.inspect(|node| *node.outgoing_nodes() != outgoing) == Some(true) {
+            self.groups.with_node(|node, _| node.set_outgoing_nodes(outgoing));
         }
     }
 
