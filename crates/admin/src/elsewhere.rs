@@ -98,11 +98,25 @@ impl Admin {
         let is_quick = self.is_in_a_hurry || matches!(request, Request::Group { .. });
         let others = self.node.membership().nodes().into_iter().filter(|node| node.member != self.node.peers().me());
         let others = others.filter(|node| !(node.is_standby && request.is_about_clients()));
+        let mut others: Vec<_> = others.map(|node| (node.member, node.name, node.is_running)).collect();
+        if !request.lists_members() {
+            others.extend(self.running_removed_nodes());
+        }
         let has_timed_out = |name: &String| self.is_in_a_hurry && self.silent.contains(name);
-        let (others, down): (Vec<_>, Vec<_>) = others.partition(|node| node.is_running && !has_timed_out(&node.name));
-        self.silent.extend(down.into_iter().map(|node| node.name));
-        let others = others.into_iter().map(|node| (node.member, node.name)).collect();
+        let (others, down): (Vec<_>, Vec<_>) =
+            others.into_iter().partition(|(_, name, is_connected)| *is_connected && !has_timed_out(name));
+        self.silent.extend(down.into_iter().map(|(_, name, _)| name));
+        let others = others.into_iter().map(|(member, name, _)| (member, name)).collect();
         self.request_nodes(others, request, if is_quick { SHORT_TIMEOUT } else { TIMEOUT }).await
+    }
+
+    /// The other removed nodes that can still lead queues and have clients, each with its name and whether this node is connected to it.
+    pub(crate) fn running_removed_nodes(&self) -> Vec<(MemberId, String, bool)> {
+        let (peers, connected) = (self.node.peers(), self.node.peers().connected());
+        let mut nodes = peers.leaving();
+        nodes.retain(|node| *node != peers.me() && (connected.contains(node) || peers.is_reached_by_peer(*node)));
+        let name = |node: MemberId| peers.any_name(node).unwrap_or_else(|| node.to_string());
+        nodes.into_iter().map(|node| (node, name(node), connected.contains(&node))).collect()
     }
 
     /// Sends a request to these nodes concurrently. A node that times out is added to [`Admin::silent_nodes`]. So is a standby

@@ -140,6 +140,11 @@ impl Request {
         )
     }
 
+    /// Whether the responses become one row per member. A removed node is not asked.
+    pub(crate) fn lists_members(&self) -> bool {
+        matches!(self, Self::Figures | Self::Group { .. })
+    }
+
     /// Whether the request concerns only clients, shovels or federation links. A standby has none of them.
     pub(crate) fn is_about_clients(&self) -> bool {
         matches!(

@@ -132,7 +132,9 @@ impl ClusterUsage {
         let node = Arc::clone(&admin.node);
         let me = node.peers().me();
         let others = node.membership().nodes().into_iter().filter(|other| other.is_running && other.member != me);
-        let others: Vec<_> = others.map(|other| (other.member, other.name)).collect();
+        let removed = admin.running_removed_nodes().into_iter().filter(|(.., is_connected)| *is_connected);
+        let removed = removed.map(|(member, name, _)| (member, name));
+        let others: Vec<_> = others.map(|other| (other.member, other.name)).chain(removed).collect();
         // The non-durable queues of a node that is down have no successor, and no consumer could drain them.
         self.transient.retain(|&id, _| id == me.raw() || others.iter().any(|(member, _)| member.raw() == id));
         let required = others.iter().map(|(member, _)| *member).filter(|member| !node.peers().is_standby(*member));

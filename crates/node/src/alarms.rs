@@ -253,12 +253,15 @@ impl Alarms {
 
     /// Whether the log of another node is full and must hold back new messages.
     fn is_log_of_others_full(&self) -> bool {
-        self.shards.peers().alarms_of_others() & LOG_FULL != 0 || self.needs_full_leaving_node()
+        self.shards.peers().alarms_of_others() & LOG_FULL != 0 || !self.blocking_removed_nodes().is_empty()
     }
 
-    /// Whether a removed node has a full log, and a majority still needs it. Its other alarms block no publisher.
-    fn needs_full_leaving_node(&self) -> bool {
-        self.shards.membership().needs_any_of(&self.shards.peers().leaving_with_alarm(LOG_FULL))
+    /// The names of the removed nodes with a full log, if a majority still needs one of them. Their other alarms block no publisher.
+    #[must_use]
+    pub fn blocking_removed_nodes(&self) -> Vec<String> {
+        let (peers, full) = (self.shards.peers(), self.shards.peers().leaving_with_alarm(LOG_FULL));
+        let is_needed = self.shards.membership().needs_any_of(&full);
+        full.into_iter().filter(|_| is_needed).map(|node| peers.any_name(node).unwrap_or_default()).collect()
     }
 
     /// Counts what a disconnected client has published.
@@ -539,7 +542,7 @@ impl Alarms {
             .streams()
             .set_alarm_threshold(limit.max(self.enforced_working_space().map_or(0, WorkingSpace::threshold)));
         let is_short = free < limit || room == 0 || self.shards.store().is_full() || self.is_forced(DISK_SHORT);
-        let is_on = is_short || others & DISK_SHORT != 0 || self.needs_full_leaving_node();
+        let is_on = is_short || others & DISK_SHORT != 0 || !self.blocking_removed_nodes().is_empty();
         self.set_alarm(&self.disk_alarm, is_on, "disk", limit);
         (is_short, !is_short && room < u64::from(self.settings.log_file_bytes))
     }

@@ -3,11 +3,12 @@
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::disk::SmallDisk;
-use warrenmq_tests::{Starting, eventually};
+use warrenmq_tests::{Starting, Wire, eventually};
 
-use crate::scaling::{await_placement, join, leader_of, publish_to_all, shards};
+use crate::scaling::{await_placement, join, leader_of, names, number_of, publish_to_all, shards};
 
 const SHARDS: usize = 12;
 /// No catch-up completes at this rate.
@@ -70,10 +71,10 @@ fn start_with_removed_voter(disk: Option<&SmallDisk>) -> (Cluster, Removed) {
 #[test]
 fn a_removed_voter_leaves_the_leadership_to_the_members() {
     let (cluster, _removed) = start_with_removed_voter(None);
-    // A node takes over from members that are catching up within about a second.
+    // Members that are catching up would transfer all nine shards of the node within about a second. It can still win an election.
     let mut since = Instant::now();
-    eventually("only members lead for four seconds", || {
-        if shards(cluster.node(0)).iter().any(|shard| leader_of(shard) == Some(3)) {
+    eventually("the members keep their leaderships for four seconds", || {
+        if shards(cluster.node(0)).iter().filter(|shard| leader_of(shard) == Some(3)).count() > 3 {
             since = Instant::now();
         }
         since.elapsed() > Duration::from_secs(4)
@@ -81,11 +82,30 @@ fn a_removed_voter_leaves_the_leadership_to_the_members() {
 }
 
 #[test]
-fn the_full_log_of_a_removed_voter_blocks_no_publisher() {
+fn the_members_list_and_close_the_connections_of_a_removed_voter() {
+    let (cluster, mut removed) = start_with_removed_voter(None);
+    let node = removed.0.take().and_then(|node| node.end().ok()).expect("the node serves clients");
+    let mut client = Wire::open(&node);
+    let member = cluster.node(0);
+    eventually("the connection is listed", || member.ctl_ok(&["list_connections", "user"]).contains("guest"));
+    member.ctl_ok(&["close_all_user_connections", "guest", "revoked"]);
+    assert_eq!(client.connection_close().reply_code, 320);
+}
+
+#[test]
+fn the_full_log_of_a_removed_voter_blocks_publishers_only_while_its_vote_is_needed() {
     let Some(disk) = SmallDisk::mount(24) else { return };
-    let (cluster, _removed) = start_with_removed_voter(Some(&disk));
+    let (mut cluster, _removed) = start_with_removed_voter(Some(&disk));
     disk.fill(0);
     (0..10).for_each(|_| publish_to_all(cluster.node(0), SHARDS, &"x".repeat(100_000)));
+    let has_vote = |shard: &Value| names(&shard["voters"]).contains(&"d");
+    let shard = shards(cluster.node(0)).into_iter().find(has_vote).expect("the removed node still votes");
+    let other = names(&shard["voters"]).into_iter().rfind(|name| *name != "d").map(number_of).expect("a member votes");
+    cluster.kill(other);
+    eventually("the removed node is reported", || {
+        let problems = cluster.node(0).ctl(&["problems"]).stdout;
+        String::from_utf8_lossy(&problems).contains("disk alarm on the removed node d")
+    });
     disk.empty();
 }
 

@@ -42,8 +42,10 @@ impl Admin {
         let members = self.node.membership().nodes();
         let listed = self.node.settings().cluster.iter().flat_map(|own| &own.peers).map(|(name, _)| name);
         let expects_peers = members.len() > 1 || listed.clone().count() > 1;
+        let peers = self.node.peers();
+        let with_replicas: Vec<String> = peers.participants().into_iter().filter_map(|it| peers.any_name(it)).collect();
         for name in
-            listed.filter(|name| expects_peers && !members.iter().any(|it| replication::is_name_of(name, &it.name)))
+            listed.filter(|name| expects_peers && !with_replicas.iter().any(|it| replication::is_name_of(name, it)))
         {
             problems.push(problem(
                 "listed_node_missing",

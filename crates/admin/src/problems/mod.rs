@@ -223,6 +223,16 @@ impl Admin {
                 problems.push(voting_standby(&node.name));
             }
         }
+        problems.extend(self.node.alarms().blocking_removed_nodes().into_iter().map(|name| Problem {
+            kind: "disk_alarm",
+            severity: Severity::Critical,
+            title: format!("Publishers are blocked: disk alarm on the removed node {name}"),
+            object: ("node", None, name),
+            cause: "Its write-ahead log is full, and a shard or the metadata has no majority without it".to_owned(),
+            next_step: "Free disk space on that node, or start the nodes that are down".to_owned(),
+            since_ms: None,
+            weight: 0,
+        }));
         let namesakes = nodes.chunk_by(|one, other| one.name == other.name).filter(|nodes| nodes.len() > 1);
         problems.extend(namesakes.map(|nodes| duplicate_name(&nodes[0].name, nodes.len())));
         let placement = self.placement();

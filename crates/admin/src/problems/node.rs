@@ -48,6 +48,9 @@ impl Admin {
         let alarms = self.local_alarms();
         let (alarm_severity, alarm_effect) = match self.node.peers().is_standby(self.node.peers().me()) {
             true => (Severity::Warning, "The standby can fall behind"),
+            false if self.node.peers().leaving().contains(&self.node.peers().me()) => {
+                (Severity::Warning, "A removed node can fall behind")
+            }
             false => (Severity::Critical, "Publishers are blocked"),
         };
         if alarms.contains(&"memory") {
