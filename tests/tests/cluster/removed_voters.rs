@@ -135,3 +135,15 @@ fn two_removed_voters_elect_a_leader_without_a_node_list() {
         shards(cluster.node(3)).iter().any(|shard| matches!(leader_of(shard), Some(1 | 2)))
     });
 }
+
+#[test]
+fn a_removed_voter_leads_while_the_other_voters_cannot_reach_each_other() {
+    let (mut cluster, links) = Cluster::start_with_proxies("", |_| ());
+    publish_to_all(cluster.node(0), SHARDS, &"x".repeat(100_000));
+    join(&mut cluster, "d", SLOW_CATCH_UP, 0);
+    let _removed = Removed::restart(&mut cluster, 2, "c");
+    links.block(&[(0, 1), (1, 0)]);
+    eventually("the removed node leads all shards", || {
+        shards(cluster.node(0)).iter().all(|shard| leader_of(shard) == Some(2))
+    });
+}
