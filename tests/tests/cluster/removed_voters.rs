@@ -146,4 +146,8 @@ fn a_removed_voter_leads_while_the_other_voters_cannot_reach_each_other() {
     eventually("the removed node leads all shards", || {
         shards(cluster.node(0)).iter().all(|shard| leader_of(shard) == Some(2))
     });
+    // The metadata also needs a leader that both reach.
+    for (number, user) in ["anna", "ben"].into_iter().enumerate() {
+        cluster.node(number).ctl_ok(&["add_user", user, "secret", "--timeout", "25"]);
+    }
 }

@@ -219,7 +219,9 @@ impl Node {
         members.retain(|member| !self.standbys.contains(member));
         let reached = members.iter().filter(|member| **member == self.me || self.peers.is_reachable(**member)).count();
         let reached = u8::try_from(reached).unwrap_or(u8::MAX);
-        let can_replace = |peer: &MemberId| self.may_lead(*peer) && self.peers.reach(*peer) >= reached;
+        // A removed node can already have lost its vote in a group that needs this node as its leader.
+        let stays = |peer: MemberId| self.groups.values().any(|group| !group.lock().is_leaving(peer));
+        let can_replace = |peer: &MemberId| self.may_lead(*peer) && self.peers.reach(*peer) >= reached && stays(*peer);
         let is_outgoing = self.outgoing_nodes.contains(&self.me);
         let yields = self.is_starting
             || self.avoids_leadership
