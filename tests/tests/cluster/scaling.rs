@@ -1205,6 +1205,23 @@ fn a_member_does_not_become_a_standby_while_its_successor_catches_up() {
 }
 
 #[test]
+fn a_future_standby_leads_while_the_other_voters_cannot_reach_each_other() {
+    let (mut cluster, links) = Cluster::start_with_proxies("", |_| ());
+    cluster.stop(2);
+    cluster.configure(2, "cluster.standby = true");
+    cluster.start_one(2);
+    cluster.is_whole();
+    links.block(&[(0, 1), (1, 0)]);
+    eventually("the future standby leads all shards", || {
+        shards(cluster.node(0)).iter().all(|shard| leader_of(shard) == Some(2))
+    });
+    // The metadata also needs a leader that both reach.
+    for (number, user) in ["anna", "ben"].into_iter().enumerate() {
+        cluster.node(number).ctl_ok(&["add_user", user, "secret", "--timeout", "25"]);
+    }
+}
+
+#[test]
 fn a_removed_voter_restricts_the_features_but_its_alarm_blocks_no_publisher() {
     let Some(earlier) = std::env::var_os("WARRENMQ_EARLIER_BIN") else {
         return skipped("no previous release to upgrade from: run `./test previous rust`, or set WARRENMQ_EARLIER_BIN");

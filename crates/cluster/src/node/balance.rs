@@ -10,10 +10,13 @@
 //!
 //! A catch-up can saturate the connections of its node, and would delay all groups that the node leads. Such a node reports a reach
 //! that is lower by one, unless no other node has its reach. A node that is still starting cannot serve its shards, so it always reports
-//! the lower reach. Nodes that start together then have equal reaches. A node that serves no clients also reports the lower reach.
+//! the lower reach. Nodes that start together then have equal reaches.
 //!
 //! So does a *distant* node, whose round trips to a majority are too long for a lease. Its peers still count it as reached, so their
 //! reach is greater. If all nodes are distant, their reaches are equal.
+//!
+//! An *outgoing* node was removed or is about to become a standby, but still votes. It yields to a member with an equal reach, and receives
+//! leadership if its reach is greater. While one is connected, a catch-up lowers no reach, because that would look like a broken connection.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -61,12 +64,13 @@ impl Node {
         self.is_starting
     }
 
-    /// Makes this node leave the leadership of its groups to the other voters, because it serves no clients.
+    /// Makes this node leave the leadership of its groups to the other voters, because it serves no clients. It reports a lower reach
+    /// unless it is an [outgoing node](Self::set_outgoing_nodes), which the peers know without that.
     pub fn avoid_leadership(&mut self) {
         self.avoids_leadership = true;
     }
 
-    /// Sets the nodes, this one included, that were removed or are about to become standbys. They lead only if no other voter can.
+    /// Sets the nodes, this one included, that were removed or are about to become standbys. They yield to members with an equal reach.
     pub fn set_outgoing_nodes(&mut self, nodes: BTreeSet<MemberId>) {
         self.outgoing_nodes = nodes;
     }
@@ -76,10 +80,10 @@ impl Node {
         &self.outgoing_nodes
     }
 
-    /// Whether a peer is the better leader by its reach.
+    /// Whether a peer is the better leader: it has a greater reach, or an equal one while only this node is outgoing.
     fn is_outreached_by(&self, peer: MemberId) -> bool {
-        let reach = self.peers.reach(peer);
-        reach > self.reach || (self.yields_on_tie && reach == self.reach && self.may_lead(peer))
+        let is_member = |node| !self.outgoing_nodes.contains(&node);
+        (self.peers.reach(peer), is_member(peer)) > (self.reach, is_member(self.me))
     }
 
     /// Whether a node, this one or a peer, is about to stop.
@@ -119,9 +123,14 @@ impl Node {
         self.standbys = standbys;
     }
 
+    /// Whether a peer is connected and does not drain, and its disk and clock are in order.
+    fn is_fit(&self, peer: MemberId) -> bool {
+        self.peers.is_good(peer) && !self.clock_outliers.contains(&peer)
+    }
+
     /// Whether a peer should receive leadership.
     fn may_lead(&self, peer: MemberId) -> bool {
-        self.peers.is_good(peer) && !self.clock_outliers.contains(&peer) && !self.outgoing_nodes.contains(&peer)
+        self.is_fit(peer) && !self.outgoing_nodes.contains(&peer)
     }
 
     /// Records the peers with a `full` log and those with a `frozen` disk. Call it periodically while there are any.
@@ -219,17 +228,13 @@ impl Node {
         members.retain(|member| !self.standbys.contains(member));
         let reached = members.iter().filter(|member| **member == self.me || self.peers.is_reachable(**member)).count();
         let reached = u8::try_from(reached).unwrap_or(u8::MAX);
-        // A removed node can already have lost its vote in a group that needs this node as its leader.
-        let stays = |peer: MemberId| self.groups.values().any(|group| !group.lock().is_leaving(peer));
-        let can_replace = |peer: &MemberId| self.may_lead(*peer) && self.peers.reach(*peer) >= reached && stays(*peer);
-        let is_outgoing = self.outgoing_nodes.contains(&self.me);
+        let can_replace = |peer: &MemberId| self.may_lead(*peer) && self.peers.reach(*peer) >= reached;
+        let has_outgoing_node = self.outgoing_nodes.iter().any(|node| *node == self.me || self.peers.is_up(*node));
         let yields = self.is_starting
-            || self.avoids_leadership
-            || is_outgoing
+            || (self.avoids_leadership && !self.outgoing_nodes.contains(&self.me))
             || self.is_distant
-            || (self.is_catching_up() && members.iter().any(can_replace));
+            || (self.is_catching_up() && !has_outgoing_node && members.iter().any(can_replace));
         self.reach = reached.saturating_sub(yields.into()).max(MIN_REACH);
-        self.yields_on_tie = is_outgoing && reached <= MIN_REACH;
         let is_outreached = members.iter().any(|member| self.is_outreached_by(*member));
         self.outreached_since = is_outreached.then(|| self.outreached_since.unwrap_or(now));
         let is_due = now >= self.status_sent_at + interval;
@@ -319,8 +324,11 @@ impl Node {
         {
             // The status of an unreachable peer is stale.
             let reaches_more =
-                |member| self.may_lead(member) && self.peers.is_reachable(member) && self.is_outreached_by(member);
-            let further = || group.transferee(reaches_more);
+                |member| self.is_fit(member) && self.peers.is_reachable(member) && self.is_outreached_by(member);
+            let further = || {
+                let member = group.transferee(|member| self.may_lead(member) && reaches_more(member));
+                member.or_else(|| group.transferee(reaches_more))
+            };
             let to = match unfit {
                 // A leader that is slow or drains is better than one with a frozen disk.
                 true if self.is_frozen => {

@@ -133,8 +133,6 @@ pub struct Node {
     avoids_leadership: bool,
     /// See [`Node::set_outgoing_nodes`].
     outgoing_nodes: BTreeSet<MemberId>,
-    /// This node is outgoing, and reaches too few members to report a lower reach than its peer.
-    yields_on_tie: bool,
     /// When the disk was last found stalled. `None` after it has recovered.
     stalled_at: Option<Duration>,
     /// When each peer last had a full log or a frozen disk. A peer leaves it after `recovered_after`.
@@ -197,7 +195,6 @@ impl Node {
             is_starting: false,
             avoids_leadership: false,
             outgoing_nodes: BTreeSet::new(),
-            yields_on_tie: false,
             stalled_at: None,
             blocked_peers: BTreeMap::new(),
             frozen_peers: BTreeSet::new(),

@@ -332,28 +332,14 @@ impl Membership {
         if !self.peers.all_support(inboxes::FeatureLevel::FENCED_CHANGES) {
             outgoing.remove(&me);
         }
-        // An outgoing node can be the only voter that all clients reach.
-        if !outgoing.is_empty() && self.has_broken_connection() {
-            outgoing.clear();
-        }
         if self.groups.inspect(|node| *node.outgoing_nodes() != outgoing) == Some(true) {
             self.groups.with_node(|node, _| node.set_outgoing_nodes(outgoing));
         }
     }
 
-    /// Whether two running members that are not standbys have no link. An earlier release does not report its links.
-    fn has_broken_connection(&self) -> bool {
-        let mut others = self.peers.members();
-        others.retain(|node| *node != self.peers.me() && !self.peers.is_standby(*node));
-        let mut connected = self.peers.list();
-        connected.retain(|peer| peer.is_up && others.contains(&peer.member));
-        others.iter().any(|node| match connected.iter().find(|peer| peer.member == *node) {
-            Some(peer) => {
-                !peer.links.is_empty()
-                    && connected.iter().any(|it| it.member != *node && !peer.links.contains(&it.member))
-            }
-            None => self.peers.is_reached_by_peer(*node),
-        })
+    /// Whether the cluster has removed this node. It keeps running while a shard needs it.
+    pub fn is_removed(&self) -> bool {
+        self.peers.leaving().contains(&self.peers.me())
     }
 
     /// Whether this node is not a member, or may have been readmitted. In that case it votes in a shard and lacks its assigned vote in
