@@ -391,6 +391,11 @@ struct Outage {
 
 impl Outage {
     fn start(config: &str) -> Self {
+        Self::start_with_survivor(config, false)
+    }
+
+    /// With `is_leader`, the observer has led the shard. Otherwise it is any replica.
+    fn start_with_survivor(config: &str, is_leader: bool) -> Self {
         let mut cluster = start(5, &format!("{FACTOR_3}{WITH_API}{config}"));
         await_placement(cluster.node(0), "abcde", 3);
         publish_to_all(cluster.node(0), QUEUES, "first");
@@ -400,7 +405,11 @@ impl Outage {
         };
         let mut queues = (0..QUEUES).map(|number| format!("q{number}"));
         let lost = queues.next().expect("a queue");
-        let replicas = members(&lost);
+        let mut replicas = members(&lost);
+        if is_leader {
+            let leader = leader_of(&http.get(&format!("/api/queues/%2F/{lost}")));
+            replicas.sort_by_key(|node| Some(*node) == leader);
+        }
         let (killed, observer) = (&replicas[..2], replicas[2]);
         let works = |queue: &String| members(queue).iter().filter(|node| killed.contains(node)).count() < 2;
         let working = queues.find(works).expect("the shards have different replicas");
@@ -435,6 +444,22 @@ fn a_lost_shard_limits_the_messages_of_closed_connections_and_keeps_the_others()
     outage.cluster.start_missing();
     open.all_confirmed(1..=1);
     assert!((2..2 + closed).contains(&open.ready(&outage.lost)));
+}
+
+#[test]
+fn the_former_leader_of_a_lost_shard_keeps_no_messages_of_other_nodes() {
+    let outage = Outage::start_with_survivor("vm_memory_high_watermark.absolute = 256MB\n", true);
+    let other = (0..5).find(|node| *node != outage.observer && !outage.killed.contains(node));
+    let other = outage.cluster.node(other.expect("two nodes have no replica"));
+    let publish = |count| (0..count).for_each(|_| _ = Wire::open(other).publish("", &outage.lost, vec![0; 768 << 10]));
+    publish(50);
+    eventually("the node limits its own copies", || other.log().contains("dropping the newest"));
+    // Together these messages exceed the watermark.
+    publish(400);
+    let mut client = Wire::open(other);
+    client.call(confirm::Select::default());
+    client.publish("", &outage.working, "second").all_confirmed(1..=1);
+    outage.node().ctl_ok(&["check_local_alarms"]);
 }
 
 #[test]
@@ -1192,19 +1217,6 @@ fn a_future_standby_leaves_the_leadership_to_the_only_other_running_voter() {
 }
 
 #[test]
-fn a_member_does_not_become_a_standby_while_its_successor_catches_up() {
-    let mut cluster = Cluster::start();
-    join_slow_voter(&mut cluster);
-    cluster.stop(2);
-    cluster.configure(2, "cluster.standby = true");
-    cluster.start_one(2);
-    let started = Instant::now();
-    while started.elapsed() < Duration::from_secs(4) {
-        assert!(!cluster.node(0).ctl_ok(&["cluster_status"]).contains("Standby: c"));
-    }
-}
-
-#[test]
 fn a_future_standby_leads_while_the_other_voters_cannot_reach_each_other() {
     let (mut cluster, links) = Cluster::start_with_proxies("", |_| ());
     cluster.stop(2);
@@ -1218,6 +1230,19 @@ fn a_future_standby_leads_while_the_other_voters_cannot_reach_each_other() {
     // The metadata also needs a leader that both reach.
     for (number, user) in ["anna", "ben"].into_iter().enumerate() {
         cluster.node(number).ctl_ok(&["add_user", user, "secret", "--timeout", "25"]);
+    }
+}
+
+#[test]
+fn a_member_does_not_become_a_standby_while_its_successor_catches_up() {
+    let mut cluster = Cluster::start();
+    join_slow_voter(&mut cluster);
+    cluster.stop(2);
+    cluster.configure(2, "cluster.standby = true");
+    cluster.start_one(2);
+    let started = Instant::now();
+    while started.elapsed() < Duration::from_secs(4) {
+        assert!(!cluster.node(0).ctl_ok(&["cluster_status"]).contains("Standby: c"));
     }
 }
 

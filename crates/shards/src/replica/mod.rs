@@ -194,8 +194,18 @@ impl Replica {
             (Some(leader), mut cx) => leader.receive(input, &mut cx),
             _ if matches!(input, LeaderInput::ForwarderLost(_)) => {}
             // The forwarder can learn of this node's election first.
-            _ => self.deferred.push(DeferredInput { turn: 0, input }),
+            _ => {
+                if self.has_won_election() {
+                    self.deferred.push(DeferredInput { turn: 0, input });
+                }
+            }
         }
+    }
+
+    /// Whether Raft has made this node the leader. Otherwise a request is for a former term, and its forwarder repeats it to the next
+    /// leader. Such requests keep arriving for as long as the shard has no majority.
+    fn has_won_election(&self) -> bool {
+        self.state.group.view().is_some_and(|view| view.leader == Some(self.state.context.peers().me()))
     }
 
     /// Passes on the deliveries without acknowledgement among the late events of a former leader. They may have left their queues.
