@@ -226,8 +226,8 @@ impl Planner<'_> {
         for (record, report) in idle {
             self.replace_full_target(record, report.bytes);
             // The last replica of a shard does not wait for space. A disk alarm is preferable to a single copy.
-            let is_last_replica = record.replicas.iter().filter(|node| self.members.contains(node)).count() == 1
-                && record.replicas.len() > 1;
+            let is_member = |node: &&MemberId| self.members.contains(node) || self.future_standbys.contains(node);
+            let is_last_replica = record.replicas.iter().filter(is_member).count() == 1 && record.replicas.len() > 1;
             let has_room = |node: &MemberId| {
                 let copying = incoming.get(node).map_or(&[][..], Vec::as_slice);
                 let needed = copying.iter().fold(report.bytes, |sum, it| sum.saturating_add(*it));

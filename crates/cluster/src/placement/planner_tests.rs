@@ -13,6 +13,7 @@ struct Model {
     factor: usize,
     shards: u32,
     members: Vec<MemberId>,
+    future_standbys: Vec<MemberId>,
     /// These members are down, and have exceeded `cluster.replace_after`.
     down: BTreeSet<MemberId>,
     /// These members are down or have a frozen disk, and are still eligible.
@@ -37,6 +38,7 @@ impl Model {
             factor,
             shards: 12,
             members,
+            future_standbys: Vec::new(),
             down: BTreeSet::new(),
             unresponsive: BTreeSet::new(),
             shrunk: BTreeSet::new(),
@@ -51,6 +53,7 @@ impl Model {
     fn connected(&self) -> Vec<MemberId> {
         self.members
             .iter()
+            .chain(&self.future_standbys)
             .copied()
             .filter(|node| !self.down.contains(node) && !self.unresponsive.contains(node))
             .collect()
@@ -64,7 +67,7 @@ impl Model {
     fn step(&mut self, is_plan_outdated: bool) {
         let connected = self.connected();
         let planner = Planner {
-            future_standbys: &[],
+            future_standbys: &self.future_standbys,
             rules: &self.rules,
             factor: self.factor,
             shards: self.shards,
@@ -334,6 +337,17 @@ fn the_last_replica_of_a_shard_is_copied_to_a_node_without_room() {
     model.members.truncate(2);
     (0..200).for_each(|round| model.step(round == 0));
     assert!(model.reports.values().all(|report| report.configuration.members() == model.members));
+}
+
+#[test]
+fn the_replicas_of_two_future_standbys_wait_for_room() {
+    let mut model = Model::new(5, 3, 15);
+    model.converge();
+    model.room.extend([1, 2, 3].map(|node| (member(node), 1999)));
+    model.future_standbys = model.members.split_off(3);
+    let copies = model.copies;
+    (0..200).for_each(|round| model.step(round == 0));
+    assert_eq!(model.copies, copies);
 }
 
 #[test]
