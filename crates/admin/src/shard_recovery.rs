@@ -76,6 +76,9 @@ impl Admin {
         }
         self.check_metadata_lease().await.map_err(|reason| AdminError::Unavailable(reason.to_string()))?;
         self.node.peers().require_level(FeatureLevel::PARTIAL_REPLICATION, "recover_shard").map_err(refused)?;
+        if self.node.membership().is_removed() {
+            return Err(refused("this node was removed from the cluster. Run the command on a member".to_owned()));
+        }
         let epoch = self.node.membership().epoch(shard) + 1;
         let survivor = self.most_advanced_replica(shard).await.map_err(refused)?;
         let loss = self.describe_loss(shard, survivor.as_ref());
@@ -200,8 +203,10 @@ impl Admin {
         let (map, members) = (self.node.membership().shard_map(), self.node.peers().members());
         let configuration = self.node.groups().configuration(shard).unwrap_or_default();
         let is_recorded = |node| map.partial_record(shard).is_some_and(|record| record.replicas.contains(node));
-        let connected = self.node.peers().connected();
-        let listed = connected.iter().filter(|node| configuration.contains(**node) || is_recorded(*node));
+        // After a restart, this node can lack both the configuration and the record.
+        let (connected, removed) = (self.node.peers().connected(), self.node.peers().leaving());
+        let may_have_replica = |node| removed.contains(node) || configuration.contains(*node) || is_recorded(node);
+        let listed = connected.iter().filter(|node| may_have_replica(*node));
         listed.copied().filter(|node| !members.contains(node)).collect()
     }
 

@@ -151,3 +151,34 @@ fn a_removed_voter_leads_while_the_other_voters_cannot_reach_each_other() {
         cluster.node(number).ctl_ok(&["add_user", user, "secret", "--timeout", "25"]);
     }
 }
+
+#[test]
+fn a_removed_voter_refuses_to_join_or_to_recover_a_shard() {
+    let (_cluster, removed) = start_with_removed_voter(None);
+    for command in [&["join_cluster", "a"][..], &["recover_shard", "0", "--accept-loss"]] {
+        eventually("the node names its removal", || {
+            let (code, text) = removed.node().ctl(command);
+            code != 0 && text.contains("this node was removed")
+        });
+    }
+}
+
+#[test]
+fn recover_shard_finds_a_removed_voter_after_a_restart() {
+    let config = format!("{SLOW_CATCH_UP}cluster.replication_factor = 3\ncluster.shards = {SHARDS}\n");
+    let mut cluster = Cluster::start_many(&vec![config; 5], |_| ());
+    let placed = await_placement(cluster.node(0), "abcde", 3);
+    publish_to_all(cluster.node(0), SHARDS, &"x".repeat(100_000));
+    let shard =
+        placed.iter().position(|shard| !names(&shard["replicas"]).contains(&"a")).expect("a shard is elsewhere");
+    let [member, lost, running] = names(&placed[shard]["replicas"])[..] else { panic!("a shard has three replicas") };
+    let _running = Removed::restart(&mut cluster, number_of(running), running);
+    drop(Removed::restart(&mut cluster, number_of(lost), lost));
+    cluster.kill(number_of(member));
+    cluster.kill(0);
+    cluster.start_one(0);
+    eventually("the command names the removed node", || {
+        let refusal = cluster.node(0).ctl(&["recover_shard", &shard.to_string()]).stderr;
+        String::from_utf8_lossy(&refusal).contains(&format!("node {running} has the newest replica"))
+    });
+}

@@ -32,7 +32,7 @@ impl Supervisor {
             let mut state = self.lock_unless_starting().await?;
             let State::Stopped(stored) = &mut *state else { return Err(Refused::Running) };
             self.complete_summary(stored).await?;
-            if stored.has_member(target) {
+            if stored.is_in_cluster_of(target)? {
                 return Ok(Done::Before);
             }
             stored.check_disposable()?;
@@ -52,7 +52,7 @@ impl Supervisor {
             None => return join_stopped.await,
         };
         // A join that is refused or unnecessary must not disconnect the clients.
-        if stored.has_member(target) {
+        if stored.is_in_cluster_of(target)? {
             return Ok(Done::Before);
         }
         stored.check_disposable()?;
@@ -81,9 +81,17 @@ impl Supervisor {
 
 impl Stored {
     /// `target` is a node name with an optional port.
-    fn has_member(&self, target: &str) -> bool {
+    ///
+    /// # Errors
+    /// The node was removed, and has not left yet.
+    fn is_in_cluster_of(&self, target: &str) -> anyhow::Result<bool> {
+        anyhow::ensure!(
+            !self.is_removed,
+            "this node was removed from its cluster, which can still need its data. Keep it running until it exits. Then start it \
+             with an empty data directory, and repeat this command"
+        );
         let name = target.rsplit_once(':').map_or(target, |(name, _)| name);
-        self.others.iter().any(|other| other == target || other == name)
+        Ok(self.others.iter().any(|other| other == target || other == name))
     }
 
     /// Checks that a join or a forced reset can discard the node's data.

@@ -18,6 +18,8 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) struct Stored {
     /// The other nodes of its cluster.
     pub(super) others: Vec<String>,
+    /// That cluster has removed this node, but a shard can still need it.
+    pub(super) is_removed: bool,
     pub(super) durable_queues: usize,
     /// Whether it may have delayed messages or retained MQTT messages, which need no durable queue.
     pub(super) has_messages: bool,
@@ -28,8 +30,14 @@ pub(super) struct Stored {
 }
 
 impl Stored {
-    pub(super) const EMPTY: Self =
-        Self { others: Vec::new(), durable_queues: 0, has_messages: false, is_complete: true, was_emptied: true };
+    pub(super) const EMPTY: Self = Self {
+        others: Vec::new(),
+        is_removed: false,
+        durable_queues: 0,
+        has_messages: false,
+        is_complete: true,
+        was_emptied: true,
+    };
 
     pub(super) async fn by(broker: &Arc<Broker>) -> Self {
         let mut stored = Self::without_counts(broker);
@@ -48,6 +56,7 @@ impl Stored {
         let is_complete = node.directory().knows_metadata() || node.membership().formation().is_forming();
         Self {
             others: admin.other_members(),
+            is_removed: node.membership().is_removed(),
             durable_queues: admin.durable_queue_count(),
             has_messages: true,
             is_complete,
