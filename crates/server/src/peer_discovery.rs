@@ -226,7 +226,12 @@ async fn join_any(peers: &[Peer], settings: &Settings) -> anyhow::Result<bool> {
                 tracing::info!(node = peer.name, "peer discovery: joining the cluster of a discovered node");
                 return Ok(true);
             }
-            Err(error @ (JoinError::Secret { .. } | JoinError::NoStandbys { .. } | JoinError::Start(_))) => {
+            Err(
+                error @ (JoinError::Secret { .. }
+                | JoinError::NoStandbys { .. }
+                | JoinError::NameInUse { .. }
+                | JoinError::Start(_)),
+            ) => {
                 return Err(error.into());
             }
             Err(error) => tracing::debug!("{error}"),

@@ -98,6 +98,25 @@ fn nodes_that_share_a_name_in_dns_are_a_cluster() {
 }
 
 #[test]
+fn a_discovered_node_with_the_name_of_a_running_member_creates_no_cluster() {
+    let Some(network) = Network::new(3) else { return };
+    network.name_hosts(&["new", "one nodes.mq", "two nodes.mq"].map(str::to_owned));
+    let (directory, other) = (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
+    let config = "cluster_formation.peer_discovery_backend = dns\ncluster_formation.dns.hostname = nodes.mq\n\
+                  cluster_formation.discovery_retry_interval = 100\n";
+    let begin = |number: usize, directory: &Path, name: &str| {
+        Starting::begin(Setup { host: Some(network.host(number)), ..setup(directory, name, config) })
+    };
+    let members = [begin(1, directory.path(), "one"), begin(2, directory.path(), "two")];
+    let members = members.map(|node| node.end().expect("it starts"));
+    members[0].ctl_ok(&["await_online_nodes", "2", "-t", "30"]);
+    // The new node is the first in the list, so it would create a cluster.
+    network.name_hosts(&["new", "one", "two"].map(|name| format!("{name} nodes.mq")));
+    let Err(refusal) = begin(0, other.path(), "two").end() else { panic!("the node has created a second cluster") };
+    assert!(refusal.reason().contains("is running under this node"), "{}", refusal.stderr);
+}
+
+#[test]
 fn a_node_that_joins_a_discovered_node_waits_for_the_size_hint() {
     let Some(network) = Network::new(3) else { return };
     let names = ["one", "two", "three"];
