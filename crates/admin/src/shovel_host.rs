@@ -289,7 +289,7 @@ impl Host for ShovelHost {
 
     fn has_queues(&self, vhost: &str) -> bool {
         let vhost = self.0.upgrade().and_then(|shared| shared.node.vhost(vhost));
-        vhost.is_some_and(|vhost| vhost.read().queues().next().is_some())
+        vhost.is_some_and(|vhost| vhost.read().all_queues().next().is_some())
     }
 
     fn min_lifetime(&self) -> Duration {

@@ -143,7 +143,7 @@ pub trait Host: Network {
     /// Whether a running restore can have bindings of existing exchanges that it has not created yet.
     fn is_restoring_definitions(&self) -> bool;
 
-    /// Whether a virtual host exists and has a queue.
+    /// Whether a virtual host exists and has a queue or a delayed exchange.
     fn has_queues(&self, vhost: &str) -> bool;
 
     /// The lower bound of `src-delete-after-duration`. It gives a shovel time to move messages.

@@ -118,7 +118,7 @@ pub(crate) async fn run(
         );
         // The connections would miss their heartbeats.
         drop((source, destination, bridges));
-        return match wait_while(|| !host.has_queues(&vhost), stop).await {
+        return match within_lifetime(&**host, key, from, wait_while(|| !host.has_queues(&vhost), stop)).await {
             true => Box::pin(run(host, key, shovel, status, stop)).await,
             false => Ok(Outcome::Stopped),
         };
@@ -164,12 +164,17 @@ pub(crate) async fn run(
         }
         Ok::<_, Error>(outcome)
     };
-    let Some((lifetime, vhost)) = from.lifetime.zip(key.vhost.as_ref()) else { return transfer.await };
+    within_lifetime(&**host, key, from, transfer).await
+}
+
+/// Runs `work`, and deletes a dynamic shovel if its `src-delete-after-duration` elapses meanwhile.
+async fn within_lifetime<T>(host: &dyn Host, key: &Key, from: &Source, work: impl Future<Output = T>) -> T {
+    let Some((lifetime, vhost)) = from.lifetime.zip(key.vhost.as_ref()) else { return work.await };
     let delete = async {
         tracing::info!(shovel = key.name, vhost, "deleting shovel: src-delete-after-duration has elapsed");
         host.delete(vhost, &key.name).await;
     };
-    with_lifetime(transfer, lifetime.max(host.min_lifetime()), delete).await
+    with_lifetime(work, lifetime.max(host.min_lifetime()), delete).await
 }
 
 /// Returns `false` if the shovel is stopped before the condition ends.

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use amq_protocol::protocol::{BasicProperties, confirm};
 use serde_json::{Value, json};
 use warrenmq_tests::cluster::Cluster;
+use warrenmq_tests::http::{Http, WITH_API};
 use warrenmq_tests::methods::{consume, publish, queue_declare};
 use warrenmq_tests::{Node, Wire, With, eventually};
 
@@ -91,6 +92,19 @@ fn a_shovel_takes_no_message_while_its_local_destination_has_no_queue() {
     let mut consumer = Wire::open(&node);
     consumer.call(queue_declare("in").with(|m| m.durable = true));
     consumer.has_ready("in", 1);
+}
+
+#[test]
+fn a_shovel_does_not_wait_for_a_queue_behind_a_delayed_exchange() {
+    let (source, node) = (Node::start(), Node::start_with(WITH_API));
+    let mut publisher = Wire::open(&source);
+    publisher.call(queue_declare("out").with(|m| m.durable = true));
+    publisher.publish("", "out", "order").has_ready("out", 1);
+    let exchange = json!({"type": "x-delayed-message", "durable": true, "arguments": {"x-delayed-type": "fanout"}});
+    Http::of(&node).done("PUT", "/api/exchanges/%2F/later", &exchange.to_string());
+    let value = json!({"src-uri": source.url(), "src-queue": "out", "dest-uri": "amqp://", "dest-exchange": "later"});
+    node.ctl_ok(&["set_parameter", "shovel", "s", &value.to_string()]);
+    publisher.has_ready("out", 0);
 }
 
 #[test]
