@@ -49,8 +49,14 @@ impl Group {
     ///
     /// A change needs a majority of the new voters to complete, and blocks the group until then. It is therefore proposed only if
     /// `is_reachable` holds for that majority and for every learner that it promotes. A `lost` member stays a learner if enough other
-    /// voters are desired, so that it does not block the change.
-    pub(crate) fn reconcile(&mut self, is_reachable: impl Fn(MemberId) -> bool, lost: &BTreeSet<MemberId>) {
+    /// voters are desired, so that it does not block the change. The leader keeps its own vote until a voter for which `keeps_leadership`
+    /// holds can take over.
+    pub(crate) fn reconcile(
+        &mut self,
+        is_reachable: impl Fn(MemberId) -> bool,
+        keeps_leadership: impl Fn(MemberId) -> bool,
+        lost: &BTreeSet<MemberId>,
+    ) {
         if !self.is_leader() || !self.leading || self.configuration_write.is_some() || self.raft.raft.has_pending_conf()
         {
             return;
@@ -100,7 +106,8 @@ impl Group {
         };
         if changes.iter().any(ends_own_vote) {
             // A leader must be a voter, so the next leader makes this change.
-            if let Some(transferee) = self.transferee(|member| voters.contains(&member) && is_reachable(member)) {
+            let is_successor = |member| voters.contains(&member) && is_reachable(member) && keeps_leadership(member);
+            if let Some(transferee) = self.transferee(is_successor) {
                 self.transfer(transferee);
                 return;
             }

@@ -496,8 +496,11 @@ impl Node {
             self.watch_peers(now);
             let can_commit =
                 |member| member == self.me || self.peers.is_reachable(member) && !self.frozen_peers.contains(&member);
+            // A member with a lower reach would return the group, and may not reach the other future voters.
+            let is_outgoing = self.outgoing_nodes.contains(&self.me);
+            let keeps_leadership = |member| !is_outgoing || self.peers.reach(member) >= self.reach;
             for group in self.groups.values_mut() {
-                group.get_mut().reconcile(can_commit, &self.lost);
+                group.get_mut().reconcile(can_commit, keeps_leadership, &self.lost);
             }
             self.balance(now);
         }

@@ -522,6 +522,27 @@ fn a_returning_node_yields_leadership_until_it_has_caught_up() {
 }
 
 #[test]
+fn an_outgoing_leader_keeps_its_group_while_the_future_voters_reach_fewer_nodes() {
+    for (their_reach, transfers) in [(2, false), (3, true)] {
+        let mut leader = Lied::new(1);
+        let others = [2, 3].map(|id| MemberId::of([id; 16]));
+        leader.node.link_up(others[1], leader.now);
+        leader.elect();
+        leader.node.set_outgoing_nodes([leader.node.me()].into());
+        leader.node.set_members(GROUP, others.to_vec(), others.to_vec());
+        leader.hear_acknowledgements(leader.node.view(GROUP).unwrap().last);
+        for peer in others {
+            let status = wire::NodeStatus { reach: their_reach, ..wire::NodeStatus::default() };
+            leader.node.receive_decoded(peer, PeerMessage::Status(status), leader.now);
+        }
+        leader.now += leader.node.config.tick;
+        leader.node.tick(leader.now);
+        let view = leader.node.view(GROUP).unwrap();
+        assert_eq!((view.leader, view.transferring), (Some(leader.node.me()), transfers));
+    }
+}
+
+#[test]
 fn a_starting_node_reports_a_lower_reach() {
     let mut node = Lied::new(1);
     node.node.link_up(MemberId::of([3; 16]), node.now);
