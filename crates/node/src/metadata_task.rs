@@ -276,7 +276,10 @@ impl ReplicatedMetadata {
         let now = Instant::now();
         if self.send_again_at.is_some_and(|at| at <= now) {
             self.send_again_at = None;
-            self.send_all_again();
+            // Further copies would only accumulate behind the entries that Raft has not accepted yet.
+            if !self.leads || self.entries.is_empty() {
+                self.send_all_again();
+            }
         }
         if self.look_at <= now {
             self.look_at = now + LOOK_INTERVAL;
@@ -644,12 +647,17 @@ impl ReplicatedMetadata {
             "deleted the transient queues of a node that is down or has restarted"
         );
         for (queue, _) in lost {
-            let Some(vhost) = self.shards.directory().vhost_of(queue) else { continue };
-            let record = vhost.apply(cause, |topology| {
+            let Some(vhost) = self.shards.directory().vhost_of(queue) else {
+                // Its virtual host was deleted.
+                self.state.homes.remove(&queue);
+                continue;
+            };
+            let (record, orphans) = vhost.apply(cause, |topology| {
                 let record = topology.delete_queue(queue);
                 metadata::delete_used_up(topology);
-                record
+                (record, topology.take_orphans())
             });
+            orphans.iter().for_each(|orphan| self.forget(orphan));
             let Some(record) = record else { continue };
             self.forget(&record);
             // This node was taken for dead. A client would keep using its connection without the queue.

@@ -8,9 +8,10 @@ use super::ReplicatedMetadata;
 
 impl ReplicatedMetadata {
     /// Does what is to be done because of a change of the directory.
-    pub(super) fn apply_side_effects(&self, side_effects: SideEffects) {
+    pub(super) fn apply_side_effects(&mut self, side_effects: SideEffects) {
         let SideEffects { orphans, gone, policy } = side_effects;
         for (location, queue) in orphans {
+            self.state.homes.remove(&queue);
             self.shards.queue_deleted(location, queue);
             self.shards.send_ops(
                 self.shards.table().slot(location),
