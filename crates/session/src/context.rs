@@ -58,6 +58,8 @@ pub(crate) struct Context {
     /// The message counters of all channels.
     pub(crate) counters: Tally,
     pub(crate) outputs: VecDeque<Queued>,
+    /// The channel of the last binding to a recent-history exchange, or 0.
+    pub(crate) history_channel: u16,
     /// Whether the metadata lease has been checked for the current input.
     is_lease_checked: bool,
     freshness: Freshness,
@@ -83,6 +85,7 @@ impl Context {
             is_turn_full: false,
             counters: Tally::default(),
             outputs: VecDeque::new(),
+            history_channel: 0,
             is_lease_checked: false,
             freshness: Freshness::Open,
         }

@@ -349,6 +349,11 @@ impl Topology {
         binding().unwrap_or_default()
     }
 
+    /// Whether an exchange keeps recent messages for its new bindings.
+    pub fn has_history(&self, exchange: &str) -> bool {
+        self.find_exchange(exchange).is_some_and(|exchange| exchange.history.is_some())
+    }
+
     fn target(&self, destination: Destination) -> Target {
         match destination {
             Destination::Queue(id) => Target::Queue(Arc::clone(self.queues.get(id))),

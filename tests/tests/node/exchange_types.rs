@@ -66,6 +66,23 @@ fn the_same_message_id_has_the_same_queue_also_after_a_restart() {
 }
 
 #[test]
+fn pipelined_bindings_do_not_hold_a_copy_of_the_recent_history_each() {
+    let node = Node::start();
+    let mut client = Wire::open(&node);
+    let length = table([("x-recent-history-length", AMQPValue::LongInt(800))]);
+    client.call(exchange_declare("x", "x-recent-history").with(|m| (m.durable, m.arguments) = (true, length)));
+    (0..800).for_each(|_| _ = client.publish("x", "", [0; 10_000]));
+    client.call(queue_declare("q").with(|m| m.durable = true));
+    (2..66).for_each(|channel| _ = client.open_channel(channel));
+    let before = node.peak_resident_bytes();
+    (2..66).for_each(|channel| _ = client.send_on(channel, queue_bind("q", "x", &channel.to_string())));
+    (2..66).for_each(|_| _ = client.event());
+    client.has_ready("q", 64 * 800);
+    // The copies have 512 MB together.
+    assert!(node.peak_resident_bytes() - before < 256 << 20, "{}", node.peak_resident_bytes() - before);
+}
+
+#[test]
 fn what_is_bound_later_gets_the_recent_history() {
     let node = Node::start();
     let mut c = Wire::open(&node);

@@ -12,7 +12,7 @@ use topology::{MessageHeaders, Presence, RouteSet, strip_crlf};
 
 use crate::channels::Pending;
 use crate::context::Context;
-use crate::error::{Refusal, Result};
+use crate::error::{Refusal, Result, Wait};
 use crate::output::Reply;
 use crate::permissions::Permissions;
 use crate::record::split;
@@ -32,6 +32,13 @@ pub(crate) fn bind(
         Queue => cx.vhost().read().check_bind_queue(destination, source, key, arguments, cx.handle.id)?,
         Exchange => cx.vhost().read().check_bind_exchange(destination, source, key, arguments)?,
     };
+    if cx.vhost().read().has_history(source) {
+        // Each such binding stages the whole history. One at a time, they stay within the connection's publish window.
+        if matches!(cx.channels.pending(cx.history_channel), Some(Pending::Bind(_))) {
+            return Err(Wait::Reply(cx.history_channel).into());
+        }
+        cx.history_channel = channel;
+    }
     match (place.presence, kind) {
         (Presence::There, _) => cx.reply_unchanged(channel, Reply::Bound(*kind)),
         (_, Queue) => cx.change(channel, Op::BindQueue(binding(&spec)), Pending::Bind(Box::new(spec))),
