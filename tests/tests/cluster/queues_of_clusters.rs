@@ -440,3 +440,32 @@ fn the_consumers_of_a_dead_node_keep_their_messages_for_the_disconnected_timeout
     cluster.start_one(2);
     publisher.wire.has_ready("default", 1);
 }
+
+#[test]
+fn a_transaction_for_a_transient_queue_on_another_node_can_exceed_an_inter_node_message() {
+    let cluster = Cluster::start_with("vm_memory_high_watermark.absolute = 4GB\n");
+    let mut owner = Wire::open(cluster.node(0));
+    owner.call(queue_declare("q").with(|m| m.exclusive = true));
+    let mut publisher = Wire::open(cluster.node(1));
+    publisher.call(tx::Select::default());
+    let body = vec![0; 1 << 20];
+    (0..560).for_each(|_| _ = publisher.publish("", "q", &body));
+    publisher.call(tx::Commit::default());
+    assert_eq!(owner.ready("q"), 560);
+}
+
+#[test]
+fn a_deleted_virtual_host_leaves_no_transient_queue_to_delete() {
+    let mut cluster = Cluster::start();
+    let (leader, message) = (crate::mqtt::metadata_leader(&cluster), "deleted the transient queues");
+    let owner = (leader + 1) % 3;
+    Wire::open(cluster.node(owner)).call(queue_declare("q").with(|m| m.auto_delete = true));
+    cluster.node(leader).ctl_ok(&["delete_vhost", "/"]);
+    cluster.node(leader).ctl_ok(&["add_vhost", "/"]);
+    cluster.node(leader).ctl_ok(&["set_permissions", "guest", ".*", ".*", ".*"]);
+    Wire::open(cluster.node(owner)).call(queue_declare("other").with(|m| m.auto_delete = true));
+    cluster.kill(owner);
+    eventually("the node's queues are deleted", || cluster.node(leader).log().contains(message));
+    let log = cluster.node(leader).log();
+    assert!(log.lines().filter(|line| line.contains(message)).all(|line| line.contains("queues=1")), "{log}");
+}

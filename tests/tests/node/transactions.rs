@@ -270,3 +270,16 @@ fn small_messages_count_with_their_overhead_towards_the_limit() {
     (0..20_000).for_each(|_| _ = client.publish("", "q", "small"));
     assert!(client.expect::<channel::Close>().reply_text.as_str().contains("transactions exceed"));
 }
+
+#[test]
+fn the_trace_copies_of_a_transaction_can_exceed_a_log_entry() {
+    let node = Node::start_with("vm_memory_high_watermark.absolute = 4GB\n");
+    node.ctl_ok(&["trace_on"]);
+    let mut client = Wire::open(&node);
+    client.call(queue_declare("trace").with(|m| m.durable = true));
+    client.call(queue_bind("trace", "amq.rabbitmq.trace", "#"));
+    client.call(tx::Select::default());
+    (0..38_000).for_each(|_| _ = client.publish("", "absent", [0; 15_000]));
+    client.call(tx::Commit::default());
+    assert_eq!(client.ready("trace"), 38_000);
+}

@@ -2,7 +2,7 @@
 
 use amqp::{MethodId, ReplyCode};
 use metadata::Counted;
-use queue::{Op, Outcome};
+use queue::Outcome;
 
 use super::state::Consuming;
 use super::unacked::Unacked;
@@ -217,7 +217,6 @@ fn annotate(cx: &mut Context, entries: &[Unacked], added: &AddedAnnotations) {
     let entries: Vec<_> = held_by_queues(entries).collect();
     for of_queue in entries.chunk_by(|one, next| one.queue == next.queue) {
         let sequences = of_queue.iter().map(|entry| entry.sequence).collect();
-        let (queue, annotations, until_ms) = (of_queue[0].queue, added.annotations.clone(), added.until_ms);
-        cx.staging.op(of_queue[0].shard, Op::Annotate { queue, sequences, annotations, until_ms });
+        cx.staging.annotate(of_queue[0].shard, of_queue[0].queue, sequences, added.annotations.clone(), added.until_ms);
     }
 }

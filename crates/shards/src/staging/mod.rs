@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use durable::{entry, stamps};
 use inboxes::{ClientInput, ShardInput, ShardSlot};
-use queue::{Batch, ConsumerId, Enqueue, Intervals, MessageRef, Op, Outcome, QueueId, Sequence, Targets};
+use queue::{Annotations, Batch, ConsumerId, Enqueue, Intervals, MessageRef, Op, Outcome, QueueId, Sequence, Targets};
 use runtime::{MessageMemory, pool};
 
 use self::routes::Route;
@@ -24,6 +24,9 @@ const HAND_OVER_BYTES: usize = 32 * 1024;
 pub const OWN_BUFFER_BYTES: usize = 16 * 1024;
 /// A message this large becomes a log entry of its own. A smaller one costs less to copy than an entry does.
 const OWN_ENTRY_BYTES: usize = 48 * 1024;
+/// A turn's buffer takes no further [`Record`] beyond this size, because it can become a single log entry. Only the trace copies of a
+/// transaction reach it.
+const MAX_TURN_BYTES: usize = 8 * 1024 * 1024;
 /// The cost of an op in the bytes in flight, without its message.
 const OP_BYTES: usize = 96;
 
@@ -72,6 +75,7 @@ struct Stage {
     expected_ops: usize,
     /// The buffers of large messages. They are numbered from 1, because 0 is the turn's buffer.
     own: Vec<Bytes>,
+    /// The size of those buffers and of the annotations.
     own_bytes: usize,
     registered: bool,
 }
@@ -163,7 +167,7 @@ impl Staging {
     /// Stages a complete message for all queues of a route. A small message is copied; a large one keeps its buffer.
     #[inline]
     pub fn enqueue_record(&mut self, route: &Route, record: Record, publish: u64, memory: &Arc<MessageMemory>) {
-        if record.bytes.len() < OWN_BUFFER_BYTES {
+        if record.bytes.len() < OWN_BUFFER_BYTES && self.data.len() < MAX_TURN_BYTES {
             let (envelope, properties, body) = record.parts();
             self.enqueue_parts(route, envelope, properties, body, publish);
             return pool::put_record(record.bytes);
@@ -248,6 +252,19 @@ impl Staging {
         self.op(shard, Op::Settle { queue, consumer, outcome, sequences });
     }
 
+    /// Stages annotations for delivered messages. See [`Op::Annotate`].
+    pub fn annotate(
+        &mut self,
+        shard: ShardSlot,
+        queue: QueueId,
+        sequences: Intervals,
+        annotations: Annotations,
+        until_ms: u64,
+    ) {
+        self.stage(shard).own_bytes += annotations.bytes.len();
+        self.op(shard, Op::Annotate { queue, sequences, annotations, until_ms });
+    }
+
     /// Stages any op.
     #[inline(always)]
     pub fn op(&mut self, shard: ShardSlot, op: Op) {
@@ -308,10 +325,12 @@ impl Staging {
                 *number += 1;
                 shards.hand_over(index, batch);
             };
-            if shards.table().is_durable(index) {
-                let turn = if sole && own.is_empty() { Turn::Whole(&mut self.data) } else { Turn::Part(&self.data) };
+            // A batch for another node is one inter-node message, whose size is limited. A transaction can exceed that limit.
+            let is_durable = shards.table().is_durable(index);
+            if is_durable || (own_bytes > entry::ENTRY_BYTES && shards.table().is_remote(index)) {
+                let turn = if sole && own_bytes == 0 { Turn::Whole(&mut self.data) } else { Turn::Part(&self.data) };
                 // A client that waits for its turn may be committing a transaction, which is split as little as possible.
-                let shares_from = if urgent { usize::MAX } else { OWN_ENTRY_BYTES };
+                let shares_from = if urgent && is_durable { usize::MAX } else { OWN_ENTRY_BYTES };
                 for DurableEntry { ops, copied, shared } in durable_entries(ops, turn, &own, shares_from) {
                     let payload = shared.or_else(|| (!copied.is_empty()).then(|| hold(copied, shards.memory())));
                     let bytes = payload.as_ref().map_or(0, Bytes::len);
@@ -383,7 +402,7 @@ struct DurableEntry {
     shared: Option<Bytes>,
 }
 
-/// Splits ops into batches whose messages make log entries of a bounded size. A message in its own buffer is not copied if it has
+/// Splits ops into batches whose messages and annotations make log entries of a bounded size. A message in its own buffer is not copied if it has
 /// at least `shares_from` bytes.
 fn durable_entries(ops: Vec<Op>, turn: Turn<'_>, own: &[Bytes], shares_from: usize) -> Vec<DurableEntry> {
     let data = match turn {
@@ -396,7 +415,15 @@ fn durable_entries(ops: Vec<Op>, turn: Turn<'_>, own: &[Bytes], shares_from: usi
         Turn::Part(data) => data,
     };
     let (mut entries, mut current) = (Vec::new(), DurableEntry::default());
+    let mut annotation_bytes = 0;
     for mut op in ops {
+        if let Op::Annotate { annotations, .. } = &op {
+            if annotation_bytes > entry::ENTRY_BYTES {
+                entries.push(std::mem::take(&mut current));
+                annotation_bytes = 0;
+            }
+            annotation_bytes += annotations.bytes.len();
+        }
         if let Op::Enqueue(Enqueue { message, .. }) = &mut op {
             let buffer = message.buffer.checked_sub(1).map(|index| &own[index as usize]);
             let bytes = &buffer.map_or(data, |buffer| buffer)[message.start as usize..][..message.len as usize];
@@ -418,4 +445,24 @@ fn durable_entries(ops: Vec<Op>, turn: Turn<'_>, own: &[Bytes], shares_from: usi
     }
     entries.push(current);
     entries
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn annotations_are_split_into_bounded_entries() {
+        static RULES: queue::AnnotationRules =
+            queue::AnnotationRules { merge: |_, new| new.to_vec(), apply: |message, _| message.clone() };
+        let annotations = Annotations { bytes: vec![0; entry::ENTRY_BYTES / 4].into(), rules: &RULES };
+        let op = |_| Op::Annotate {
+            queue: QueueId(1),
+            sequences: Intervals::default(),
+            annotations: annotations.clone(),
+            until_ms: 0,
+        };
+        let entries = durable_entries((0..12).map(op).collect(), Turn::Part(&[]), &[], usize::MAX);
+        assert_eq!(Vec::from_iter(entries.iter().map(|entry| entry.ops.len())), [5, 5, 2]);
+    }
 }
