@@ -52,19 +52,32 @@ fn trace(cx: &mut Context, channel: u16, key: &str, (envelope, raw, body): Parts
         headers.insert(name.into(), value);
     }
     let properties = PropertiesBuilder::new().set_headers(&headers).build();
-    publish_internal(cx, TRACE_EXCHANGE, &Name::truncated(key), &properties, body);
+    let key = Name::truncated(key);
+    let mut route = route_internally(cx, TRACE_EXCHANGE, &key, &properties);
+    // The client's turn would wait for a shard without a majority, and its copies would accumulate.
+    route.shards.retain(|(shard, _)| !cx.node.shards().outages().contains(*shard));
+    stage(cx, &route, TRACE_EXCHANGE, &key, &properties, body);
 }
 
 /// Publishes a message of the node itself to an internal exchange.
 pub(crate) fn publish_internal(cx: &mut Context, exchange: &str, key: &str, properties: &[u8], body: &[u8]) {
+    let route = route_internally(cx, exchange, key, properties);
+    stage(cx, &route, exchange, key, properties, body);
+}
+
+/// The route of a message, without the checks that apply to a client.
+pub(crate) fn route_internally(cx: &Context, exchange: &str, key: &str, properties: &[u8]) -> Route {
     let mut queues = RouteSet::new();
     let headers = MessageHeaders(Properties::from_raw_trusted(properties));
     cx.vhost().read().route_internally(exchange, &[key], &headers, &mut queues);
-    let route = Route::to(queues.as_slice(), cx.node.shards().table());
+    Route::to(queues.as_slice(), cx.node.shards().table())
+}
+
+fn stage(cx: &mut Context, route: &Route, exchange: &str, key: &str, properties: &[u8], body: &[u8]) {
     if !route.shards.is_empty()
         && let Ok(record) = new_record(exchange, key, properties, body)
     {
-        cx.staging.enqueue_record(&route, record, 0, cx.node.shards().memory());
+        cx.staging.enqueue_record(route, record, 0, cx.node.shards().memory());
     }
 }
 

@@ -463,6 +463,19 @@ fn the_former_leader_of_a_lost_shard_keeps_no_messages_of_other_nodes() {
 }
 
 #[test]
+fn a_trace_queue_on_a_lost_shard_blocks_no_other_queue() {
+    let outage = Outage::start("");
+    let mut client = Wire::open(outage.node());
+    client.call(queue_bind(&outage.lost, "amq.rabbitmq.trace", "#"));
+    outage.node().ctl_ok(&["trace_on"]);
+    eventually("a publish is confirmed after the node has detected the outage", || {
+        let mut publisher = Wire::open(outage.node());
+        publisher.call(confirm::Select::default());
+        publisher.publish("", &outage.working, "second").comes_within(Duration::from_secs(1))
+    });
+}
+
+#[test]
 fn a_connection_that_waits_for_a_lost_shard_ends_when_its_client_disconnects() {
     let outage = Outage::start("");
     let mut observer = Wire::open(outage.node());
