@@ -85,13 +85,24 @@ pub struct Connect {
     pub login: Option<(String, String)>,
     /// The topic and delay of a retained will with QoS 1. Its payload is the client identifier.
     pub will: Option<(String, u32)>,
+    /// Replaces the payload of the will.
+    pub will_payload: Option<String>,
 }
 
 impl Connect {
     /// A clean MQTT 5.0 session of `guest`.
     pub fn clean(client_id: &str) -> Self {
         let (client_id, login) = (client_id.to_owned(), Some(("guest".to_owned(), "guest".to_owned())));
-        Self { version: 5, client_id, clean: true, keep_alive: 0, properties: Vec::new(), login, will: None }
+        Self {
+            version: 5,
+            client_id,
+            clean: true,
+            keep_alive: 0,
+            properties: Vec::new(),
+            login,
+            will: None,
+            will_payload: None,
+        }
     }
 
     /// An MQTT 5.0 session that expires after an hour.
@@ -120,7 +131,8 @@ impl Connect {
             [&self.keep_alive.to_be_bytes()[..], &properties(&self.properties), &string(&self.client_id)].concat(),
         );
         if let Some((topic, delay)) = &self.will {
-            body.extend([properties(&number_property(24, *delay)), string(topic), string(&self.client_id)].concat());
+            let payload = self.will_payload.as_ref().unwrap_or(&self.client_id);
+            body.extend([properties(&number_property(24, *delay)), string(topic), string(payload)].concat());
         }
         if let Some((user, password)) = &self.login {
             body.extend([string(user), string(password)].concat());

@@ -351,6 +351,13 @@ impl Session {
         outages.any() && self.cx.turns.open().any(|turn| turn.awaited_shards().any(|shard| outages.contains(shard)))
     }
 
+    /// Whether a message with this routing key and no headers would wait for a shard without a majority.
+    pub fn routes_to_unavailable_shard(&self, exchange: &str, key: &str) -> bool {
+        let outages = self.cx.node.shards().outages();
+        let route = || trace::route_internally(&self.cx, exchange, key, &amqp::PropertiesBuilder::new().build());
+        outages.any() && route().shards.iter().any(|(shard, _)| outages.contains(*shard))
+    }
+
     /// The client has hung up. Its remaining input is taken although earlier batches are not done.
     pub fn set_input_complete(&mut self) {
         self.backpressure.set_input_complete();

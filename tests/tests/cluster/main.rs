@@ -54,5 +54,6 @@ mod streams_of_clusters;
 mod three_nodes;
 mod tls_between_nodes;
 mod versions;
+mod waiting_wills;
 mod without_replica;
 mod work_queues;

@@ -15,6 +15,8 @@ use super::{Stop, mapping};
 
 /// The multiple of the limit at which small wills are refused too.
 const SMALL_WILL_FACTOR: u64 = 4;
+/// The room for wills that are due, beyond that of the delayed ones. They stay in the metadata while their queues have no majority.
+const MAX_DUE_WILL_BYTES: u64 = 64 << 20;
 
 /// A permission that the existing session requires.
 #[derive(Debug, PartialEq, Eq, Hash)]
@@ -150,7 +152,7 @@ pub(super) fn check_join(session: &Session, filter: &str, permission_key: &str) 
     session.authorize(Resource::Queue(&queue), Permission::Read)
 }
 
-/// Refuses a new session, or a new delayed will, beyond the limits of the virtual host.
+/// Refuses a new session or will beyond the limits of the virtual host.
 pub(super) fn check_limits(session: &Session, client_id: &str, will: Option<&Will>) -> Result<(), Stop> {
     let (settings, state) = (&session.node().settings().mqtt, session.vhost().mqtt());
     let exceeded = |key: &str| Err(Stop::Failed(Reason::QUOTA_EXCEEDED, format!("the virtual host has reached {key}")));
@@ -166,6 +168,10 @@ pub(super) fn check_limits(session: &Session, client_id: &str, will: Option<&Wil
     let used = state.pending_will_bytes() + state.reserved_will_bytes();
     if growth > 0 && used + growth > settings.max_pending_will_bytes.saturating_mul(factor) {
         return exceeded("mqtt.max_pending_will_bytes");
+    }
+    let delayed_limit = settings.max_pending_will_bytes.saturating_mul(SMALL_WILL_FACTOR);
+    if will.is_some() && state.pending_will_bytes() > delayed_limit.saturating_add(MAX_DUE_WILL_BYTES) {
+        return exceeded("the limit of wills that wait for their queues");
     }
     Ok(())
 }

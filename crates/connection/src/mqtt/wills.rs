@@ -33,7 +33,8 @@ use super::{CHANNEL, mapping, propose};
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The wills that are published together.
 const BATCH: usize = 1000;
-/// The most batches in progress. Each has a session.
+/// The most batches in progress. Each has a session. A virtual host without a batch may exceed it, because the batches of another can
+/// wait for a shard without a majority.
 const MAX_BATCHES: usize = 256;
 /// How long the queues may take to confirm a batch. It is published again after that.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(30);
@@ -47,17 +48,22 @@ type DueWill = (Box<str>, u64, Will);
 pub async fn publish_wills(node: Arc<Node>) {
     // The connections whose wills are in a batch.
     let (mut batches, mut in_progress) = (JoinSet::new(), FxHashSet::<u64>::default());
+    // The connections whose pending wills are stored as retained messages. A retry would replace a newer retained message.
+    let mut retained = FxHashSet::<u64>::default();
     // The batches that exceed one step of a fan-out take turns.
     let fan_out = Arc::new(Mutex::new(()));
     loop {
         node.shards().body_cache().await_eviction().await;
         let mut pause = CHECK_INTERVAL;
         let is_leader = node.directory().knows_metadata() && node.groups().has_lease(durable::METADATA);
+        let was_retained = if is_leader { std::mem::take(&mut retained) } else { FxHashSet::default() };
         for vhost in if is_leader { node.directory().vhosts() } else { Vec::new() } {
             let (now_ms, mut due) = (clock::now_ms(), Vec::<DueWill>::new());
             let state = vhost.mqtt();
+            let is_full = batches.len() >= MAX_BATCHES && state.pending_wills().any(|it| in_progress.contains(&it.1));
             for (client_id, connection, pending) in state.pending_wills() {
-                if batches.len() == MAX_BATCHES || in_progress.contains(&connection) {
+                retained.extend(was_retained.get(&connection));
+                if is_full || in_progress.contains(&connection) {
                     // The end of a batch starts the next round.
                 } else if pending.due_at_ms <= now_ms && due.len() < BATCH {
                     due.push((client_id.into(), connection, pending.will.clone()));
@@ -70,11 +76,12 @@ pub async fn publish_wills(node: Arc<Node>) {
                 let connections: Vec<u64> = due.iter().map(|(_, connection, _)| *connection).collect();
                 in_progress.extend(&connections);
                 let (node, fan_out) = (Arc::clone(&node), Arc::clone(&fan_out));
+                let mut stored = connections.iter().copied().filter(|it| retained.contains(it)).collect();
                 batches.spawn(async move {
-                    if publish_batch(&node, vhost, due, &fan_out).await.is_none() {
+                    if publish_batch(&node, vhost, due, &mut stored, &fan_out).await.is_none() {
                         tokio::time::sleep(CHECK_INTERVAL).await;
                     }
-                    connections
+                    (connections, stored)
                 });
             }
         }
@@ -82,7 +89,10 @@ pub async fn publish_wills(node: Arc<Node>) {
             () = tokio::time::sleep(pause) => {}
             () = node.directory().mqtt_wills_changed().notified() => {}
             Some(ended) = batches.join_next() => match ended {
-                Ok(connections) => connections.iter().for_each(|connection| _ = in_progress.remove(connection)),
+                Ok((connections, stored)) => {
+                    connections.iter().for_each(|connection| _ = in_progress.remove(connection));
+                    retained.extend(stored);
+                }
                 Err(_) => in_progress.clear(),
             },
         }
@@ -90,7 +100,13 @@ pub async fn publish_wills(node: Arc<Node>) {
 }
 
 /// Publishes wills of a virtual host, and waits until they are removed. Returns `None` after a timeout.
-async fn publish_batch(node: &Arc<Node>, vhost: Arc<Vhost>, mut due: Vec<DueWill>, fan_out: &Mutex<()>) -> Option<()> {
+async fn publish_batch(
+    node: &Arc<Node>,
+    vhost: Arc<Vhost>,
+    mut due: Vec<DueWill>,
+    stored: &mut FxHashSet<u64>,
+    fan_out: &Mutex<()>,
+) -> Option<()> {
     // The wills that a previous leader has published are removed by then.
     node.wait_for_metadata().await.ok()?;
     let peer = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
@@ -102,7 +118,7 @@ async fn publish_batch(node: &Arc<Node>, vhost: Arc<Vhost>, mut due: Vec<DueWill
         remove(&session, &refused);
     }
     let is_published =
-        tokio::time::timeout(CONFIRM_TIMEOUT, publish(node, &mut session, &due, fan_out)).await.ok().flatten();
+        tokio::time::timeout(CONFIRM_TIMEOUT, publish(node, &mut session, &due, stored, fan_out)).await.ok().flatten();
     session.end();
     node.wait_for_metadata().await.ok()?;
     is_published
@@ -138,11 +154,18 @@ fn message_of(will: &Will) -> Message<'_> {
     }
 }
 
-/// Stores the retained wills, publishes all of them, and removes each when it is confirmed.
-async fn publish(node: &Node, session: &mut Session, due: &[DueWill], fan_out: &Mutex<()>) -> Option<()> {
+/// Stores the retained wills that are not in `stored`, and adds them to it. Then publishes all wills, and removes each when it is confirmed.
+async fn publish(
+    node: &Node,
+    session: &mut Session,
+    due: &[DueWill],
+    stored: &mut FxHashSet<u64>,
+    fan_out: &Mutex<()>,
+) -> Option<()> {
     let settings = &node.settings().mqtt;
-    if settings.stores_retained && due.iter().any(|(.., will)| will.retain) {
-        for (client_id, connection, will) in due.iter().filter(|due| due.2.retain && is_pending(session, due)) {
+    let new: Vec<_> = due.iter().filter(|(_, connection, will)| will.retain && !stored.contains(connection)).collect();
+    if settings.stores_retained && !new.is_empty() {
+        for (client_id, connection, will) in new.iter().filter(|due| is_pending(session, due)) {
             let (state, retained) = (session.vhost().mqtt(), retained_copy(&message_of(will), &will.message.payload));
             if !state.can_retain(&will.topic, retained.as_ref(), settings.retained_limits) {
                 tracing::warn!(client_id = &**client_id, "an MQTT retained message was not stored");
@@ -152,8 +175,21 @@ async fn publish(node: &Node, session: &mut Session, due: &[DueWill], fan_out: &
             propose(session, fenced(session, client_id, Fence::Will(*connection), op), None);
         }
         node.wait_for_metadata().await.ok()?;
+        stored.extend(new.iter().map(|(_, connection, _)| *connection));
     }
     session.enable_confirms(CHANNEL).ok()?;
+    // The wills of one step are confirmed together, so those for a shard without a majority go last.
+    let (blocked, others) = due.iter().partition(|(.., will)| {
+        let mut key = String::new();
+        mapping(node).keys.routing_key(&will.topic, &mut key);
+        session.routes_to_unavailable_shard(&will.exchange, &key)
+    });
+    publish_in_steps(node, session, others, fan_out).await?;
+    publish_in_steps(node, session, blocked, fan_out).await
+}
+
+/// Publishes wills, and waits until all are confirmed. A large fan-out takes several steps.
+async fn publish_in_steps(node: &Node, session: &mut Session, due: Vec<&DueWill>, fan_out: &Mutex<()>) -> Option<()> {
     let (mut unconfirmed, mut turn) = (FxHashMap::default(), None);
     for due in due {
         if session.is_fan_out_full() {
