@@ -280,8 +280,8 @@ impl Admin {
         match report.problems.first() {
             None => Ok(()),
             Some(problem) => {
-                // Nothing stays of it.
-                self.delete_parts(vhost, name, &partitions).await;
+                // The creation's error is the more useful one.
+                let _ = self.delete_parts(vhost, name, &partitions).await;
                 Err(AdminError::Invalid(problem.clone()))
             }
         }
@@ -290,7 +290,7 @@ impl Admin {
     /// Deletes a super stream with its streams.
     ///
     /// # Errors
-    /// There is none of that name.
+    /// It does not exist, or a partition is unavailable. The deletion can then be repeated.
     pub async fn delete_super_stream(&mut self, vhost: &str, name: &str) -> Result<(), AdminError> {
         let partitions: Vec<String> = {
             let found = self.node.vhost(vhost).ok_or_else(|| AdminError::NoSuchVhost(vhost.to_owned()))?;
@@ -300,18 +300,21 @@ impl Admin {
             }
             partitions_of(&topology, name).into_iter().map(|(_, partition)| partition).collect()
         };
-        self.delete_parts(vhost, name, &partitions).await;
-        Ok(())
+        self.delete_parts(vhost, name, &partitions).await
     }
 
-    async fn delete_parts(&mut self, vhost: &str, name: &str, partitions: &[String]) {
+    /// The exchange goes last, so that a failed deletion can be repeated.
+    async fn delete_parts(&mut self, vhost: &str, name: &str, partitions: &[String]) -> Result<(), AdminError> {
+        for partition in partitions {
+            // A failed creation may not have reached this partition.
+            if let Err(AdminError::Unavailable(reason)) = self.delete_queue(vhost, partition, false, false).await {
+                return Err(AdminError::Unavailable(format!("cannot delete the partition {partition}: {reason}")));
+            }
+        }
         let op = Op::DeleteExchange { name: name.into(), if_unused: false };
         if let Err(error) = self.link.change(Change { vhost: vhost.into(), op }).await {
             tracing::warn!(exchange = name, "cannot delete the exchange of a super stream: {}", error.text);
         }
-        for partition in partitions {
-            // One that was not made is not there to be deleted.
-            let _ = self.delete_queue(vhost, partition, false, false).await;
-        }
+        Ok(())
     }
 }

@@ -123,21 +123,24 @@ impl Connection {
                 return Code::AccessRefused;
             }
         }
-        self.delete_parts(name, partitions.iter().map(|(_, partition)| partition.as_str())).await;
-        Code::Ok
+        self.delete_parts(name, partitions.iter().map(|(_, partition)| partition.as_str())).await
     }
 
     /// The exchange goes last, so that an interrupted deletion can be repeated.
-    async fn delete_parts(&self, name: &str, partitions: impl Iterator<Item = &str>) {
+    async fn delete_parts(&self, name: &str, partitions: impl Iterator<Item = &str>) -> Code {
         for partition in partitions {
             // A failed creation may not have reached this partition.
-            self.delete(partition).await;
+            let code = self.delete(partition).await;
+            if !matches!(code, Code::Ok | Code::StreamDoesNotExist) && self.find(partition).is_some() {
+                return code;
+            }
         }
         if let Ok(mut client) = self.declarer()
             && let Some(Err(refusal)) = self.unless_disconnected(client.delete_exchange(name, false)).await
         {
             tracing::warn!(connection = %self.log_name(), exchange = name, "cannot delete the exchange of a super stream: {refusal}");
         }
+        Code::Ok
     }
 
     /// The partitions to which messages with this key go.

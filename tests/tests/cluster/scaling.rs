@@ -463,6 +463,20 @@ fn the_former_leader_of_a_lost_shard_keeps_no_messages_of_other_nodes() {
 }
 
 #[test]
+fn a_super_stream_is_not_reported_as_deleted_while_a_partition_is_unavailable() {
+    let mut cluster = start(5, &format!("{FACTOR_3}{WITH_API}"));
+    await_placement(cluster.node(0), "abcde", 3);
+    cluster.node(0).ctl_ok(&["add_super_stream", "s", "--partitions", "1"]);
+    let partition = Http::of(cluster.node(0)).get("/api/queues/%2F/s-0");
+    let replicas: Vec<usize> = names(&partition["members"]).into_iter().map(number_of).collect();
+    replicas[1..].iter().for_each(|node| cluster.kill(*node));
+    let refusal = cluster.node(replicas[0]).ctl(&["delete_super_stream", "s"]).stderr;
+    assert!(String::from_utf8_lossy(&refusal).contains("cannot delete the partition s-0"));
+    cluster.start_missing();
+    eventually("the deletion is repeated", || cluster.node(0).ctl(&["delete_super_stream", "s"]).status.success());
+}
+
+#[test]
 fn a_trace_queue_on_a_lost_shard_blocks_no_other_queue() {
     let outage = Outage::start("");
     let mut client = Wire::open(outage.node());
