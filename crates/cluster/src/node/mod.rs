@@ -497,8 +497,10 @@ impl Node {
             let can_commit =
                 |member| member == self.me || self.peers.is_reachable(member) && !self.frozen_peers.contains(&member);
             // A member with a lower reach would return the group, and may not reach the other future voters.
-            let is_outgoing = self.outgoing_nodes.contains(&self.me);
-            let keeps_leadership = |member| !is_outgoing || self.peers.reach(member) >= self.reach;
+            // Distant members report a lower reach permanently, which must not block the removal.
+            let compares_reach = self.outgoing_nodes.contains(&self.me)
+                && self.distant_peers.keys().all(|peer| self.standbys.contains(peer));
+            let keeps_leadership = |member| !compares_reach || self.peers.reach(member) >= self.reach;
             for group in self.groups.values_mut() {
                 group.get_mut().reconcile(can_commit, keeps_leadership, &self.lost);
             }
