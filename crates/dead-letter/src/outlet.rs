@@ -1,20 +1,20 @@
 //! Publishing without a client: for dead letters, and for messages that somebody moves. To shards it is a connection like others; what is routed here needs no
 //! permission.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use amqp::Properties;
 use inboxes::ShardSlot;
 use metadata::Vhost;
 use metadata::mqtt::QUEUE_PREFIX;
-use queue::QueueId;
+use queue::{Overflow, QueueId};
 use shards::{REASON_UNKNOWN, Record, Route, Shards, Staging};
 use topology::{Claim, ExchangeKind, MessageHeaders, QueueRecord, Remembered, RouteSet};
 
 use crate::delayed_message::{self, HeldBack};
 
-/// The name of a target has its place in the route above this bit, and the name of the message below.
+/// The name of a group of targets has its position above this bit, and the name of the message below.
 const TARGET_SHIFT: u32 = 16;
 /// Stands for all delayed exchanges among a message's targets. No queue has this ID.
 const DELAYED_EXCHANGES: QueueId = QueueId(0);
@@ -67,7 +67,7 @@ pub struct Outlet {
     routes: RouteSet,
     /// Of the message that was sent last: by which deduplicating exchanges on its way know it.
     pub keys: Vec<Claim>,
-    /// The queues of the last message and their names, if each queue reports its rejection separately.
+    /// The queues of the last message and their names, if rejections identify their queues.
     targets: Option<Vec<(QueueId, u64)>>,
     /// The shards for which messages were staged since the caller last took this set.
     pub(crate) staged_shards: BTreeSet<ShardSlot>,
@@ -178,12 +178,20 @@ impl Outlet {
         };
         let Record { bytes, envelope_bytes, properties_bytes } = record;
         let message = self.shards.memory().hold(bytes);
-        for (place, target) in (1..).zip(&targets) {
+        // Each group stores and replicates the message once. A shard rejects it for all of its queues, so only a queue that can reject
+        // it alone needs a group of its own.
+        let mut groups: BTreeMap<_, Vec<Arc<QueueRecord>>> = BTreeMap::new();
+        for target in targets {
+            let alone = (target.settings.overflow != Overflow::DropHead).then_some(target.id);
+            groups.entry((self.shards.slot(&target), alone)).or_default().push(target);
+        }
+        for (place, ((shard, _), group)) in (1..).zip(groups) {
             // Only a durable shard rejects a message for a lack of disk space.
-            let name = place << TARGET_SHIFT | if target.location.is_durable() { name } else { name & !REASON_UNKNOWN };
-            named.push((target.id, name));
-            self.staged_shards.insert(self.shards.slot(target));
-            let route = Route::to(std::slice::from_ref(target), self.shards.table());
+            let name = place << TARGET_SHIFT
+                | if self.shards.table().is_durable(shard) { name } else { name & !REASON_UNKNOWN };
+            named.extend(group.iter().map(|target| (target.id, name)));
+            self.staged_shards.insert(shard);
+            let route = Route::to(&group, self.shards.table());
             self.staging.enqueue_shared(&route, &message, envelope_bytes, properties_bytes, name);
         }
         Reached::Queues
@@ -200,7 +208,7 @@ impl Outlet {
         self.shards.body_cache().await_eviction().await;
     }
 
-    /// Sets whether each queue reports its rejection of the next message under a name of its own, so that a retry can skip the others.
+    /// Sets whether a rejection of the next message identifies its queues, so that a retry can skip the others.
     /// `accepted_by` has the targets that accepted it before.
     pub(crate) fn name_each_target(&mut self, is_wanted: bool, accepted_by: &[QueueId]) {
         self.skips_histories = !accepted_by.is_empty();

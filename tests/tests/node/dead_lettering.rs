@@ -6,7 +6,7 @@ use warrenmq_tests::methods::{
     exchange_declare, publish, queue_bind, queue_declare, queue_delete, queue_purge, table, text,
 };
 use warrenmq_tests::wire::Message;
-use warrenmq_tests::{Node, Wire, With, eventually};
+use warrenmq_tests::{Node, Setup, Wire, With, eventually};
 
 fn int(number: i32) -> AMQPValue {
     AMQPValue::LongInt(number)
@@ -467,4 +467,30 @@ fn a_dead_letter_keeps_its_bcc_keys_in_a_delayed_exchange() {
     let delivery_tag = c.get("work").expect("it is ready").method.delivery_tag;
     c.send(basic::Reject { delivery_tag, requeue: false });
     assert_eq!(take(&mut c, "retry").text(), "second");
+}
+
+#[test]
+fn a_large_dead_letter_is_stored_once_per_shard() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let node = Node::start_as(Setup { data_dir: Some(directory.path().to_owned()), ..Setup::default() });
+    let mut client = Wire::open(&node);
+    let targets: Vec<String> = (0..100).map(|number| format!("q{number}")).collect();
+    for queue in &targets {
+        client.call(declare(queue, true, FieldTable::default()));
+        client.call(queue_bind(queue, "amq.fanout", ""));
+    }
+    client.call(declare(
+        "source",
+        true,
+        table([("x-dead-letter-exchange", text("amq.fanout")), ("x-message-ttl", int(0))]),
+    ));
+    let written_bytes = || -> u64 {
+        let files = std::fs::read_dir(directory.path().join("log")).expect("the log exists").flatten();
+        files.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.len()).sum()
+    };
+    let before = written_bytes();
+    client.publish("", "source", vec![1; 4 << 20]);
+    targets.iter().for_each(|queue| client.has_ready(queue, 1));
+    // One copy per queue would take 400 MiB.
+    assert!(written_bytes() < before + (250 << 20), "{before} to {}", written_bytes());
 }
