@@ -16,12 +16,18 @@ use metadata::{AdminOp, Change, ClusterOp, FORMER_CLUSTER_PREFIX, RESTORE, RESTO
 use replication::{ClusterSettings, RunningNode, StartError, StoredFormation};
 use serde_json::Value;
 use storage::{DiskFs, GroupId, GroupStatus, Identity, Index, Log, Snapshots, StorageError};
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 use crate::metadata_task::state::{salvaged_nodes, stored_nodes};
 use crate::metadata_task::stored_queues::StoredQueues;
 use crate::placement::{NodeFlag, StoredPlacement};
 use crate::start::log_options;
 use crate::{Node, Settings};
+
+/// A node that accepts no connection within this time counts as not running.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How many entries at the end of a log are searched for a timestamp. Elections and membership changes write entries without one.
 const MAX_SEARCHED_ENTRIES: usize = 256;
@@ -239,8 +245,9 @@ pub fn is_pending(settings: &Settings) -> bool {
 /// A refusal is stored. A service manager would otherwise repeat the start until one of those members is down.
 ///
 /// # Errors
-/// They have a majority, or the secret or the certificates cannot be used.
+/// They have a majority, or a node is running that does not accept this node's secret or certificates.
 pub async fn check_majority_is_lost(settings: &Settings) -> Result<(), StartError> {
+    // A node without a secret contacts no member. Operators start a copy that way to read its messages.
     let Some(own) = settings.cluster.as_ref().filter(|own| own.has_links()) else { return Ok(()) };
     let Some((me, former_ids)) = pending(settings).map(|(me, it)| (me, it.former_ids())) else { return Ok(()) };
     let listed = own.peers.iter().filter(|(name, _)| *name != own.name).map(|(_, address)| address.clone());
@@ -251,9 +258,10 @@ pub async fn check_majority_is_lost(settings: &Settings) -> Result<(), StartErro
     addresses.remove("");
     let mut running = Vec::new();
     if let Some(cluster) = former_ids.first() {
-        running = replication::running_nodes(own, *cluster, addresses.iter().cloned().collect(), &[me])
-            .await
-            .unwrap_or_default();
+        match replication::running_nodes(own, *cluster, addresses.iter().cloned().collect(), &[me]).await {
+            Ok(nodes) => running = nodes,
+            Err(_) => check_nothing_runs_at(addresses.clone()).await?,
+        }
     }
     // The members can have changed since this copy was written, so their leader is asked too.
     if shows_majority(settings, &running) || replication::has_majority_without(own, me, &former_ids, addresses).await? {
@@ -264,6 +272,28 @@ pub async fn check_majority_is_lost(settings: &Settings) -> Result<(), StartErro
         return Err(StartError::MajorityReturned);
     }
     Ok(())
+}
+
+/// Replaces the majority check if the running nodes cannot be identified.
+async fn check_nothing_runs_at(addresses: BTreeSet<String>) -> Result<(), StartError> {
+    let open = open_addresses(addresses).await;
+    if open.is_empty() {
+        return Ok(());
+    }
+    Err(StartError::Links(format!(
+        "cannot check whether the other members have a majority again, and nodes are running at {}. Start this node with the secret and \
+         the TLS settings of its cluster, and stop the nodes that have others",
+        open.join(", ").escape_debug()
+    )))
+}
+
+/// The addresses that accept a TCP connection.
+pub async fn open_addresses(addresses: impl IntoIterator<Item = String>) -> Vec<String> {
+    let mut attempts = JoinSet::new();
+    for address in addresses {
+        attempts.spawn(timeout(CONNECT_TIMEOUT, async { TcpStream::connect(&address).await.map(|_| address) }));
+    }
+    attempts.join_all().await.into_iter().flatten().flatten().collect()
 }
 
 /// Whether the running members are a majority, even without a leader. One fewer is enough if they have elected a leader that this

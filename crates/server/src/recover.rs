@@ -5,16 +5,12 @@ use std::fmt::Write as _;
 use std::io::{BufRead as _, Read as _, Write};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use broker::recovery::{self, GroupCopy, LocalCopy, Member};
 use broker::{RunningNode, Settings, StartError};
 use clap::Args;
 use time::OffsetDateTime;
-use tokio::net::TcpStream;
-use tokio::task::JoinSet;
-use tokio::time::timeout;
 
 use crate::cli::ServerArgs;
 use crate::config::{self, Environment};
@@ -22,8 +18,6 @@ use crate::{erlang_cookie, node_settings, supervisor};
 
 /// The most input that is read as the answer to the confirmation prompt.
 const MAX_ANSWER_BYTES: u64 = 64;
-/// A node that accepts no connection within this time counts as not running.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 const CONSEQUENCES: &str = "\
 Recovery keeps all data of this node and removes all other members.
@@ -268,11 +262,7 @@ fn probe(
         {
             return Peers::Identified(running);
         }
-        let mut attempts = JoinSet::new();
-        for address in addresses {
-            attempts.spawn(timeout(CONNECT_TIMEOUT, async { TcpStream::connect(&address).await.map(|_| address) }));
-        }
-        Peers::Unidentified(attempts.join_all().await.into_iter().flatten().flatten().collect())
+        Peers::Unidentified(recovery::open_addresses(addresses).await)
     });
     // A name lookup may still be blocked.
     runtime.shutdown_background();

@@ -313,6 +313,19 @@ fn a_recovered_node_does_not_start_beside_a_member_that_has_had_a_majority_since
 }
 
 #[test]
+fn a_recovered_node_does_not_start_beside_members_that_reject_its_secret() {
+    let cluster = continue_beside_pending_recovery();
+    let secret = tempfile::NamedTempFile::new().expect("a temporary file");
+    std::fs::write(&secret, "the-secret-of-another-cluster-0123456789").expect("a secret");
+    let mut setup = cluster.setup(0).clone();
+    let option = setup.arguments.iter().position(|it| it == "--cluster-secret-file").expect("the node has a secret");
+    setup.arguments[option + 1] = secret.path().into();
+    let refusal = Node::try_start(setup).err().expect("the others have newer data");
+    assert!(refusal.reason().contains("nodes are running at"), "{}", refusal.reason());
+    assert!(!data_dir(&cluster, 0).join("dismissed").exists());
+}
+
+#[test]
 fn a_start_with_accept_damage_notices_a_majority_that_has_no_leader_yet() {
     let mut cluster = Cluster::start_with("cluster.full_restart_timeout = 600000\n");
     cluster.is_whole();
