@@ -16,7 +16,7 @@
 //! reach is greater. If all nodes are distant, their reaches are equal.
 //!
 //! An *outgoing* node was removed or is about to become a standby, but still votes. It yields to a member with an equal reach, and receives
-//! leadership if its reach is greater. While one is connected, a catch-up lowers no reach, because that would look like a broken connection.
+//! leadership if its reach is greater. A leader does not yield to it because of a catch-up.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -83,7 +83,8 @@ impl Node {
     /// Whether a peer is the better leader: it has a greater reach, or an equal one while only this node is outgoing.
     fn is_outreached_by(&self, peer: MemberId) -> bool {
         let is_member = |node| !self.outgoing_nodes.contains(&node);
-        (self.peers.reach(peer), is_member(peer)) > (self.reach, is_member(self.me))
+        let own_reach = if is_member(peer) { self.reach } else { self.reach_without_catch_up };
+        (self.peers.reach(peer), is_member(peer)) > (own_reach, is_member(self.me))
     }
 
     /// Whether a node, this one or a peer, is about to stop.
@@ -229,12 +230,11 @@ impl Node {
         let reached = members.iter().filter(|member| **member == self.me || self.peers.is_reachable(**member)).count();
         let reached = u8::try_from(reached).unwrap_or(u8::MAX);
         let can_replace = |peer: &MemberId| self.may_lead(*peer) && self.peers.reach(*peer) >= reached;
-        let has_outgoing_node = self.outgoing_nodes.iter().any(|node| *node == self.me || self.peers.is_up(*node));
-        let yields = self.is_starting
-            || (self.avoids_leadership && !self.outgoing_nodes.contains(&self.me))
-            || self.is_distant
-            || (self.is_catching_up() && !has_outgoing_node && members.iter().any(can_replace));
-        self.reach = reached.saturating_sub(yields.into()).max(MIN_REACH);
+        let is_unsuitable =
+            self.is_starting || (self.avoids_leadership && !self.outgoing_nodes.contains(&self.me)) || self.is_distant;
+        let yields = is_unsuitable || (self.is_catching_up() && members.iter().any(can_replace));
+        let reach = |yields: bool| reached.saturating_sub(yields.into()).max(MIN_REACH);
+        (self.reach, self.reach_without_catch_up) = (reach(yields), reach(is_unsuitable));
         let is_outreached = members.iter().any(|member| self.is_outreached_by(*member));
         self.outreached_since = is_outreached.then(|| self.outreached_since.unwrap_or(now));
         let is_due = now >= self.status_sent_at + interval;

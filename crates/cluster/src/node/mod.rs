@@ -125,6 +125,8 @@ pub struct Node {
     next_tick: Duration,
     /// See [`wire::NodeStatus::reach`].
     reach: u8,
+    /// What `reach` would be if this node were not catching up.
+    reach_without_catch_up: u8,
     /// This node transfers its leaderships, because it is stopping or in maintenance mode.
     draining: bool,
     /// See [`Node::set_starting`].
@@ -191,6 +193,7 @@ impl Node {
             transfers: Transfers::default(),
             outputs: Outputs::default(),
             reach: 0,
+            reach_without_catch_up: 0,
             draining: false,
             is_starting: false,
             avoids_leadership: false,

@@ -515,6 +515,8 @@ fn a_returning_node_yields_leadership_until_it_has_caught_up() {
     follower.hear_append(2, (1, 1), 3);
     assert_eq!(follower.reported_reach(3), 2);
     assert_eq!(follower.reported_reach(2), 3, "only this node reaches both peers");
+    follower.node.set_outgoing_nodes([MemberId::of([3; 16])].into());
+    assert_eq!(follower.reported_reach(3), 2, "the other member can still replace it");
     follower.hear_append(2, (2, 2), 3);
     assert_eq!(follower.reported_reach(3), 3);
     follower.hear_append(2, (3, 2), 9);
