@@ -116,15 +116,16 @@ impl Broker {
             }
             return Err(unwritable(error));
         }
-        self.node.groups().avoid_leadership();
-        if !self.is_last_member()
-            && let Err(error) = self.admin().forget(self.node.peers().me()).await
-        {
-            // An earlier attempt can have committed the removal.
-            if !is_repeated {
-                durable::cancel_leaving(dir).map_err(unwritable)?;
+        // The last member must lead, so that the removed nodes can leave.
+        if !self.is_last_member() {
+            self.node.groups().avoid_leadership();
+            if let Err(error) = self.admin().forget(self.node.peers().me()).await {
+                // An earlier attempt can have committed the removal.
+                if !is_repeated {
+                    durable::cancel_leaving(dir).map_err(unwritable)?;
+                }
+                return Err(error);
             }
-            return Err(error);
         }
         // The removal of another node can have been committed just before this one.
         let current = self.reasons_to_keep_data(&unrepaired);

@@ -463,6 +463,20 @@ fn the_former_leader_of_a_lost_shard_keeps_no_messages_of_other_nodes() {
 }
 
 #[test]
+fn all_nodes_of_a_partially_replicated_cluster_can_be_reset_at_once() {
+    let cluster = start(5, FACTOR_3);
+    await_placement(cluster.node(0), "abcde", 3);
+    publish_to_all(cluster.node(0), QUEUES, &"x".repeat(100_000));
+    for command in ["stop_app", "reset"] {
+        std::thread::scope(|scope| {
+            for node in (0..5).map(|number| cluster.node(number)) {
+                scope.spawn(move || node.ctl_ok(&[command]));
+            }
+        });
+    }
+}
+
+#[test]
 fn a_super_stream_is_not_reported_as_deleted_while_a_partition_is_unavailable() {
     let mut cluster = start(5, &format!("{FACTOR_3}{WITH_API}"));
     await_placement(cluster.node(0), "abcde", 3);

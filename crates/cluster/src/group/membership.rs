@@ -106,7 +106,9 @@ impl Group {
         };
         if changes.iter().any(ends_own_vote) {
             // A leader must be a voter, so the next leader makes this change.
-            let is_successor = |member| voters.contains(&member) && is_reachable(member) && keeps_leadership(member);
+            // A sole future voter needs no connection to complete the change.
+            let can_complete = |member| voters.len() == 1 || keeps_leadership(member);
+            let is_successor = |member| voters.contains(&member) && is_reachable(member) && can_complete(member);
             if let Some(transferee) = self.transferee(is_successor) {
                 self.transfer(transferee);
                 return;
