@@ -143,7 +143,10 @@ impl Connection {
     /// Where a stream is, in numbers of nodes.
     fn place_of<'a>(&self, name: &'a str, stream: &QueueRecord, numbers: &BTreeMap<String, u16>) -> Place<'a> {
         let (leader, members) = self.node.shards().places_of(stream);
-        let leader = leader.as_ref().and_then(|leader| numbers.get(leader)).copied();
+        // A leader can lack an endpoint, for example as a future standby. This node then forwards the publishes.
+        let this_node =
+            || numbers.get(&self.streaming.name_in_cluster()).filter(|_| self.node.shards().has_leader(stream));
+        let leader = leader.as_ref().and_then(|leader| numbers.get(leader)).or_else(this_node).copied();
         let others = members.iter().filter_map(|node| numbers.get(node)).copied().filter(|node| Some(*node) != leader);
         let code = if leader.is_some() { Code::Ok } else { Code::StreamNotAvailable };
         Place { stream: name, code, leader, replicas: others.collect() }

@@ -176,7 +176,7 @@ impl Membership {
         self.restart_guard.open_groups(&starts)?;
         self.fence_groups();
         if self.wants_standby() {
-            // It can still be a voter. Stream protocol publishers must connect to the leader.
+            // It can still be a voter. Stream protocol publishers are fastest on the leader.
             self.groups.avoid_leadership();
         } else if self.peers.settings().is_standby {
             tracing::warn!(
