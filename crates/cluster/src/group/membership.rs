@@ -49,12 +49,12 @@ impl Group {
     ///
     /// A change needs a majority of the new voters to complete, and blocks the group until then. It is therefore proposed only if
     /// `is_reachable` holds for that majority and for every learner that it promotes. A `lost` member stays a learner if enough other
-    /// voters are desired, so that it does not block the change. The leader keeps its own vote until a voter for which `keeps_leadership`
-    /// holds can take over.
+    /// voters are desired, so that it does not block the change. The leader keeps its own vote until a voter can take over that
+    /// meets the same conditions. `is_linked` tells whether one peer reaches another.
     pub(crate) fn reconcile(
         &mut self,
         is_reachable: impl Fn(MemberId) -> bool,
-        keeps_leadership: impl Fn(MemberId) -> bool,
+        is_linked: impl Fn(MemberId, MemberId) -> bool,
         lost: &BTreeSet<MemberId>,
     ) {
         if !self.is_leader() || !self.leading || self.configuration_write.is_some() || self.raft.raft.has_pending_conf()
@@ -93,7 +93,7 @@ impl Group {
         if !has_quorum || !to_promote.iter().all(|member| is_reachable(**member) && has_caught_up(**member)) {
             return;
         }
-        let mut changes: Vec<_> = to_promote.into_iter().map(|member| MemberChange::Voter(*member)).collect();
+        let mut changes: Vec<_> = to_promote.iter().map(|member| MemberChange::Voter(**member)).collect();
         for member in configuration.members().into_iter().filter(|member| !voters.contains(member)) {
             if !learners.contains(&member) {
                 changes.push(MemberChange::Remove(member));
@@ -106,8 +106,11 @@ impl Group {
         };
         if changes.iter().any(ends_own_vote) {
             // A leader must be a voter, so the next leader makes this change.
-            // A sole future voter needs no connection to complete the change.
-            let can_complete = |member| voters.len() == 1 || keeps_leadership(member);
+            let can_complete = |member| {
+                let reaches = |other| is_reachable(other) && is_linked(member, other);
+                Configuration::of_voters(voters.iter().copied()).quorum(reaches)
+                    && to_promote.iter().all(|it| reaches(**it))
+            };
             let is_successor = |member| voters.contains(&member) && is_reachable(member) && can_complete(member);
             if let Some(transferee) = self.transferee(is_successor) {
                 self.transfer(transferee);

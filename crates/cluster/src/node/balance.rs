@@ -80,6 +80,17 @@ impl Node {
         &self.outgoing_nodes
     }
 
+    /// Sets the pairs of connected peers of which the first does not reach the second. A leader that is to lose its vote needs them to
+    /// choose a successor that can make that change.
+    pub fn set_missing_links(&mut self, links: BTreeSet<(MemberId, MemberId)>) {
+        self.missing_links = links;
+    }
+
+    /// See [`Self::set_missing_links`].
+    pub fn missing_links(&self) -> &BTreeSet<(MemberId, MemberId)> {
+        &self.missing_links
+    }
+
     /// Whether a peer is the better leader: it has a greater reach, or an equal one while only this node is outgoing.
     fn is_outreached_by(&self, peer: MemberId) -> bool {
         let is_member = |node| !self.outgoing_nodes.contains(&node);

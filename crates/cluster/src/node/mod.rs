@@ -135,6 +135,8 @@ pub struct Node {
     avoids_leadership: bool,
     /// See [`Node::set_outgoing_nodes`].
     outgoing_nodes: BTreeSet<MemberId>,
+    /// See [`Node::set_missing_links`].
+    missing_links: BTreeSet<(MemberId, MemberId)>,
     /// When the disk was last found stalled. `None` after it has recovered.
     stalled_at: Option<Duration>,
     /// When each peer last had a full log or a frozen disk. A peer leaves it after `recovered_after`.
@@ -198,6 +200,7 @@ impl Node {
             is_starting: false,
             avoids_leadership: false,
             outgoing_nodes: BTreeSet::new(),
+            missing_links: BTreeSet::new(),
             stalled_at: None,
             blocked_peers: BTreeMap::new(),
             frozen_peers: BTreeSet::new(),
@@ -499,13 +502,9 @@ impl Node {
             self.watch_peers(now);
             let can_commit =
                 |member| member == self.me || self.peers.is_reachable(member) && !self.frozen_peers.contains(&member);
-            // A member with a lower reach would return the group, and may not reach the other future voters.
-            // Distant members report a lower reach permanently, which must not block the removal.
-            let compares_reach = self.outgoing_nodes.contains(&self.me)
-                && self.distant_peers.keys().all(|peer| self.standbys.contains(peer));
-            let keeps_leadership = |member| !compares_reach || self.peers.reach(member) >= self.reach;
+            let is_linked = |from, to| !self.missing_links.contains(&(from, to));
             for group in self.groups.values_mut() {
-                group.get_mut().reconcile(can_commit, keeps_leadership, &self.lost);
+                group.get_mut().reconcile(can_commit, is_linked, &self.lost);
             }
             self.balance(now);
         }

@@ -524,22 +524,17 @@ fn a_returning_node_yields_leadership_until_it_has_caught_up() {
 }
 
 #[test]
-fn an_outgoing_leader_keeps_its_group_while_the_future_voters_reach_fewer_nodes() {
-    for (their_reach, is_distant, transfers) in [(2, false, false), (3, false, true), (2, true, true)] {
+fn a_leaving_leader_keeps_its_group_while_the_future_voters_do_not_reach_each_other() {
+    for transfers in [false, true] {
         let mut leader = Lied::new(1);
-        let others = [2, 3].map(|id| MemberId::of([id; 16]));
-        leader.node.link_up(others[1], leader.now);
+        let [one, other] = [2, 3].map(|id| MemberId::of([id; 16]));
+        leader.node.link_up(other, leader.now);
         leader.elect();
-        leader.node.set_outgoing_nodes([leader.node.me()].into());
-        if is_distant {
-            leader.node.note_distant_peer(others[1], leader.now);
+        if !transfers {
+            leader.node.set_missing_links([(one, other), (other, one)].into());
         }
-        leader.node.set_members(GROUP, others.to_vec(), others.to_vec());
+        leader.node.set_members(GROUP, vec![one, other], vec![one, other]);
         leader.hear_acknowledgements(leader.node.view(GROUP).unwrap().last);
-        for peer in others {
-            let status = wire::NodeStatus { reach: their_reach, ..wire::NodeStatus::default() };
-            leader.node.receive_decoded(peer, PeerMessage::Status(status), leader.now);
-        }
         leader.now += leader.node.config.tick;
         leader.node.tick(leader.now);
         let view = leader.node.view(GROUP).unwrap();

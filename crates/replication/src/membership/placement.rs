@@ -317,6 +317,7 @@ impl Membership {
     pub fn release_removed_members(&self, removed: &BTreeSet<u64>) {
         self.peers.set_leaving(&self.leaving_among(removed));
         self.update_outgoing_nodes();
+        self.update_missing_links();
         if !self.removed_members().is_empty() {
             self.update_placement();
         }
@@ -334,6 +335,20 @@ impl Membership {
         }
         if self.groups.inspect(|node| *node.outgoing_nodes() != outgoing) == Some(true) {
             self.groups.with_node(|node, _| node.set_outgoing_nodes(outgoing));
+        }
+    }
+
+    /// Tells the Raft groups which connected peers do not reach each other. An earlier release does not report its links.
+    fn update_missing_links(&self) {
+        let (mut peers, mut missing) = (self.peers.list(), BTreeSet::new());
+        peers.retain(|peer| peer.is_up);
+        for peer in peers.iter().filter(|peer| !peer.links.is_empty()) {
+            let others = peers.iter().map(|other| other.member);
+            let unreached = others.filter(|other| *other != peer.member && !peer.links.contains(other));
+            missing.extend(unreached.map(|other| (peer.member, other)));
+        }
+        if self.groups.inspect(|node| *node.missing_links() != missing) == Some(true) {
+            self.groups.with_node(|node, _| node.set_missing_links(missing));
         }
     }
 
