@@ -17,6 +17,8 @@ use warrenmq_tests::stream::{StreamClient, WITH_STREAMS};
 use warrenmq_tests::wire::Next;
 use warrenmq_tests::{Http, Node, Wire, With, eventually};
 
+use crate::scaling::{leader_of, shards};
+
 fn stream(name: &str) -> queue::Declare {
     let small = AMQPValue::LongLongInt(50_000);
     let arguments = table([("x-queue-type", text("stream")), ("x-stream-max-segment-size-bytes", small)]);
@@ -225,24 +227,41 @@ fn each_copy_is_shortened_by_the_retention_of_now_and_by_none_that_was_lifted() 
     }
 }
 
+/// The response code of a metadata request for the stream `s`.
+fn metadata_code(client: &mut StreamClient) -> u16 {
+    let streams = stream_protocol::Reader::new(b"\0\0\0\x01\0\x01s").strings().expect("one name");
+    let places = client.0.must(&Call::Metadata { streams }).expect("an answer");
+    let mut fields = places.fields();
+    for _node in 0..fields.u32().expect("a count") {
+        let _ = (fields.u16(), fields.string(), fields.u32());
+    }
+    assert_eq!((fields.u32(), fields.string()), (Ok(1), Ok("s")));
+    fields.u16().expect("a code")
+}
+
+#[test]
+fn a_stream_is_available_while_a_future_standby_leads_it() {
+    let (mut cluster, links) = Cluster::start_with_proxies(WITH_STREAMS, |_| ());
+    StreamClient::open(cluster.node(0)).create("s");
+    cluster.stop(2);
+    cluster.configure(2, "cluster.standby = true");
+    cluster.start_one(2);
+    cluster.is_whole();
+    links.block(&[(0, 1), (1, 0)]);
+    eventually("the future standby leads all shards", || {
+        shards(cluster.node(0)).iter().all(|shard| leader_of(shard) == Some(2))
+    });
+    assert_eq!(metadata_code(&mut StreamClient::open(cluster.node(0))), 1, "OK");
+}
+
 #[test]
 fn a_client_that_asks_for_the_leader_during_an_election_is_told_its_result() {
     let mut cluster = Cluster::start_with(WITH_STREAMS);
     StreamClient::open(cluster.node(0)).create("s");
     let mut client = StreamClient::open(cluster.node(1));
-    let mut code = || {
-        let streams = stream_protocol::Reader::new(b"\0\0\0\x01\0\x01s").strings().expect("one name");
-        let places = client.0.must(&Call::Metadata { streams }).expect("an answer");
-        let mut fields = places.fields();
-        for _node in 0..fields.u32().expect("a count") {
-            let _ = (fields.u16(), fields.string(), fields.u32());
-        }
-        assert_eq!((fields.u32(), fields.string()), (Ok(1), Ok("s")));
-        fields.u16()
-    };
     cluster.kill(0);
     for _ in 0..200 {
-        assert_eq!(code(), Ok(1), "OK");
+        assert_eq!(metadata_code(&mut client), 1, "OK");
     }
 }
 
