@@ -133,6 +133,8 @@ pub(crate) struct Group {
     lead_at: Option<Duration>,
     /// [`Event::Leading`] was emitted in this term. The member becomes the Raft leader earlier.
     leading: bool,
+    /// When `leading` was last set.
+    leading_since: Duration,
     /// The term and the leader in the last [`Event::Following`]. `None` on a leader.
     reported_leader: Option<(u64, Option<MemberId>)>,
     /// The promises that followers have made to this leader.
@@ -210,6 +212,11 @@ impl Group {
     /// Whether the application may act as the leader.
     pub(crate) fn is_leading(&self) -> bool {
         self.leading
+    }
+
+    /// When this member last began to lead.
+    pub(crate) fn leading_since(&self) -> Duration {
+        self.leading_since
     }
 
     pub(crate) fn leader(&self) -> Option<MemberId> {

@@ -170,6 +170,7 @@ impl Group {
             lead_from: None,
             lead_at: None,
             leading: false,
+            leading_since: Duration::ZERO,
             reported_leader: None,
             lease: Lease::default(),
             lease_until: Duration::ZERO,

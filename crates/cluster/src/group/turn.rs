@@ -234,7 +234,7 @@ impl Group {
         let leads = self.lead_at.is_none() && self.lead_from.is_some_and(|first| first <= self.emitted);
         if leads && self.is_leader() {
             self.lead_from = None;
-            self.leading = true;
+            (self.leading, self.leading_since) = (true, now);
             out.events.push(Event::Leading { term: Term(self.term()), lease: self.lease_term.clone() });
         }
         changed

@@ -36,6 +36,9 @@ const OUTREACHED_AFTER: u32 = 3;
 /// Replaces [`OUTREACHED_AFTER`] on a distant node. Round trips are sampled once per second, so its peers can take that much longer to
 /// report that they are distant too. It grows with the election timeout.
 const DISTANT_OUTREACHED_AFTER: Duration = Duration::from_secs(3);
+/// A new leader does not yield to a leaving voter for this long. It needs a few round trips to its learners before it can remove that
+/// voter, which would otherwise hand the group back at once. It grows with the election timeout.
+const REMOVAL_GRACE: Duration = Duration::from_secs(2);
 /// The lowest reach that a node reports. The lower values have other meanings.
 const MIN_REACH: u8 = NodeStatus::NOT_RECEIVING + 1;
 /// A disk counts as frozen when a write is overdue by this many election timeouts.
@@ -336,6 +339,8 @@ impl Node {
             // The status of an unreachable peer is stale.
             let reaches_more =
                 |member| self.is_fit(member) && self.peers.is_reachable(member) && self.is_outreached_by(member);
+            let is_new = now.saturating_sub(group.leading_since()) < self.config.scaled(REMOVAL_GRACE);
+            let reaches_more = |member| reaches_more(member) && !(is_new && group.is_leaving(member));
             let further = || {
                 let member = group.transferee(|member| self.may_lead(member) && reaches_more(member));
                 member.or_else(|| group.transferee(reaches_more))

@@ -543,6 +543,24 @@ fn a_leaving_leader_keeps_its_group_while_the_future_voters_do_not_reach_each_ot
 }
 
 #[test]
+fn a_new_leader_does_not_yield_to_a_leaving_voter_at_once() {
+    let mut leader = Lied::new(1);
+    let (me, leaving, absent) = (leader.node.me(), MemberId::of([2; 16]), MemberId::of([3; 16]));
+    leader.elect();
+    leader.node.set_members(GROUP, vec![me, absent], vec![me, absent]);
+    let (elected_at, grace) = (leader.now, leader.node.config.scaled(Duration::from_secs(2)));
+    while !leader.node.view(GROUP).unwrap().transferring {
+        assert!(leader.now < elected_at + grace * 2, "the leader yields in the end");
+        leader.hear_acknowledgements(leader.node.view(GROUP).unwrap().last);
+        let status = wire::NodeStatus { reach: 3, ..wire::NodeStatus::default() };
+        leader.node.receive_decoded(leaving, PeerMessage::Status(status), leader.now);
+        leader.now += leader.node.config.tick;
+        leader.node.tick(leader.now);
+    }
+    assert!(leader.now >= elected_at + grace / 2);
+}
+
+#[test]
 fn a_starting_node_reports_a_lower_reach() {
     let mut node = Lied::new(1);
     node.node.link_up(MemberId::of([3; 16]), node.now);
