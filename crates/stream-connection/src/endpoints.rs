@@ -61,9 +61,9 @@ impl Streaming {
         }
     }
 
-    /// Tells another node where clients find this one. A standby has no endpoint, because it serves no clients.
+    /// Tells another node where clients find this one. A standby or drained node has no endpoint, because it serves no clients.
     pub fn answer_about_stream_endpoint(&self) -> Value {
-        if self.node.is_standby() {
+        if self.node.is_closed_to_clients() {
             return Value::Null;
         }
         let Addresses { plain, with_tls } = self.stream_addresses();

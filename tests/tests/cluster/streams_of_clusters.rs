@@ -240,6 +240,19 @@ fn metadata_code(client: &mut StreamClient) -> u16 {
 }
 
 #[test]
+fn stream_metadata_omits_a_drained_node() {
+    let cluster = Cluster::start_with(WITH_STREAMS);
+    let mut client = StreamClient::open(cluster.node(0));
+    client.create("s");
+    cluster.node(2).ctl_ok(&["drain"]);
+    eventually("two nodes are listed", || {
+        let streams = stream_protocol::Reader::new(b"\0\0\0\x01\0\x01s").strings().expect("one name");
+        client.0.must(&Call::Metadata { streams }).expect("an answer").fields().u32() == Ok(2)
+    });
+    assert_eq!(metadata_code(&mut client), 1, "OK");
+}
+
+#[test]
 fn a_stream_is_available_while_a_future_standby_leads_it() {
     let (mut cluster, links) = Cluster::start_with_proxies(WITH_STREAMS, |_| ());
     StreamClient::open(cluster.node(0)).create("s");
