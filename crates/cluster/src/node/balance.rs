@@ -68,7 +68,7 @@ impl Node {
     }
 
     /// Makes this node leave the leadership of its groups to the other voters, because it serves no clients. It reports a lower reach
-    /// unless it is an [outgoing node](Self::set_outgoing_nodes), which the peers know without that.
+    /// while a member has its reach, unless it is an [outgoing node](Self::set_outgoing_nodes), which the peers know without that.
     pub fn avoid_leadership(&mut self) {
         self.avoids_leadership = true;
     }
@@ -97,7 +97,7 @@ impl Node {
     /// Whether a peer is the better leader: it has a greater reach, or an equal one while only this node is outgoing.
     fn is_outreached_by(&self, peer: MemberId) -> bool {
         let is_member = |node| !self.outgoing_nodes.contains(&node);
-        let own_reach = if is_member(peer) { self.reach } else { self.reach_without_catch_up };
+        let own_reach = if is_member(peer) { self.reach } else { self.usable_reach };
         (self.peers.reach(peer), is_member(peer)) > (own_reach, is_member(self.me))
     }
 
@@ -244,11 +244,12 @@ impl Node {
         let reached = members.iter().filter(|member| **member == self.me || self.peers.is_reachable(**member)).count();
         let reached = u8::try_from(reached).unwrap_or(u8::MAX);
         let can_replace = |peer: &MemberId| self.may_lead(*peer) && self.peers.reach(*peer) >= reached;
-        let is_unsuitable =
-            self.is_starting || (self.avoids_leadership && !self.outgoing_nodes.contains(&self.me)) || self.is_distant;
-        let yields = is_unsuitable || (self.is_catching_up() && members.iter().any(can_replace));
+        let is_unsuitable = self.is_starting || self.is_distant;
+        let prefers_to_follow =
+            (self.avoids_leadership && !self.outgoing_nodes.contains(&self.me)) || self.is_catching_up();
+        let yields = is_unsuitable || (prefers_to_follow && members.iter().any(can_replace));
         let reach = |yields: bool| reached.saturating_sub(yields.into()).max(MIN_REACH);
-        (self.reach, self.reach_without_catch_up) = (reach(yields), reach(is_unsuitable));
+        (self.reach, self.usable_reach) = (reach(yields), reach(is_unsuitable));
         let is_outreached = members.iter().any(|member| self.is_outreached_by(*member));
         self.outreached_since = is_outreached.then(|| self.outreached_since.unwrap_or(now));
         let is_due = now >= self.status_sent_at + interval;

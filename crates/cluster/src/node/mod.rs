@@ -125,8 +125,8 @@ pub struct Node {
     next_tick: Duration,
     /// See [`wire::NodeStatus::reach`].
     reach: u8,
-    /// What `reach` would be if this node were not catching up.
-    reach_without_catch_up: u8,
+    /// What `reach` would be if no member could replace this node. Only a start or long round trips lower it.
+    usable_reach: u8,
     /// This node transfers its leaderships, because it is stopping or in maintenance mode.
     draining: bool,
     /// See [`Node::set_starting`].
@@ -195,7 +195,7 @@ impl Node {
             transfers: Transfers::default(),
             outputs: Outputs::default(),
             reach: 0,
-            reach_without_catch_up: 0,
+            usable_reach: 0,
             draining: false,
             is_starting: false,
             avoids_leadership: false,

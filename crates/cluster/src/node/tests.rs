@@ -561,6 +561,15 @@ fn a_new_leader_does_not_yield_to_a_leaving_voter_at_once() {
 }
 
 #[test]
+fn a_node_without_clients_reports_its_full_reach_if_no_member_has_it() {
+    let mut node = Lied::new(1);
+    node.node.link_up(MemberId::of([3; 16]), node.now);
+    node.node.avoid_leadership();
+    assert_eq!(node.reported_reach(3), 2);
+    assert_eq!(node.reported_reach(2), 3);
+}
+
+#[test]
 fn a_starting_node_reports_a_lower_reach() {
     let mut node = Lied::new(1);
     node.node.link_up(MemberId::of([3; 16]), node.now);
