@@ -387,7 +387,13 @@ impl Connection {
                 self.readable(stream).await
             }
         };
+        let was_recovered = |shard| self.node.membership().was_recovered_since(shard, &self.epochs);
         match found {
+            // The offset can be beyond the end of the recovered stream. Its consumer would then skip new messages.
+            Ok(found) if found.location.shard().is_some_and(was_recovered) => {
+                tracing::warn!(connection = %self.log_name(), stream, "closing a connection that has stored an offset after the recovery of its stream");
+                self.end();
+            }
             Ok(stream) if reference.len() <= MAX_REFERENCE_BYTES => {
                 self.client.store_offset(&stream, reference, offset)
             }

@@ -1,5 +1,6 @@
 //! A connection of the stream protocol: the socket, and turns.
 
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -16,6 +17,7 @@ use session::Session;
 use stream_protocol::request::Request;
 use stream_protocol::{Code, Frame, FrameDecoder, Key, Malformed, TooLarge, answer};
 use tokio::time::Sleep;
+use topology::ShardId;
 
 use crate::input::Input;
 use crate::opening::Opening;
@@ -93,6 +95,8 @@ pub(crate) struct Connection {
     /// What the client says of itself.
     pub(crate) properties: Vec<(String, String)>,
     pub(crate) client: StreamClient,
+    /// The epochs of the recovered shards when the client connected.
+    pub(crate) epochs: BTreeMap<ShardId, u64>,
     pub(crate) publishers: Publishers,
     pub(crate) subscriptions: Subscriptions,
     /// Bounded by the subscriptions and streams that there are.
@@ -137,6 +141,7 @@ impl Connection {
             heartbeat: Duration::ZERO,
             properties: Vec::new(),
             client: StreamClient::new(node.shards(), node.connections().new_id()),
+            epochs: node.membership().epochs(),
             publishers: Publishers::default(),
             subscriptions: Subscriptions::default(),
             notices: Arc::default(),

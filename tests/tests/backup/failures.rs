@@ -156,34 +156,70 @@ fn a_restore_does_not_resume_at_a_position_from_before_a_recovery() {
 
 #[test]
 fn a_restore_does_not_resume_at_a_position_from_before_the_recovery_of_a_shard() {
-    let (source, path) = node_with("", 300);
+    let ((source, path), mut cluster) = (node_with("", 300), partially_replicated_cluster());
     succeeds(backup(&source, &path, &[]));
+    interrupt_restore(cluster.node(0), &path, &[]);
+    eventually("the position is recorded", || restore(cluster.node(0), &path, &["--dry-run"]).status.success());
+    let (number, voters) = shard_of_the_queue(cluster.node(0));
+    voters[1..].iter().for_each(|voter| cluster.kill(*voter));
+    let survivor = cluster.node(voters[0]);
+    eventually("the shard is recovered", || {
+        survivor.ctl(&["recover_shard", &number, "--accept-loss"]).status.success()
+    });
+    let error = fails(restore(survivor, &path, &["--if-exists", "skip"]));
+    assert!(error.contains("an unknown part"), "{error}");
+}
+
+#[test]
+fn a_running_restore_fails_after_the_recovery_of_a_shard() {
+    let ((source, path), cluster) = (node_with("", 300), partially_replicated_cluster());
+    succeeds(backup(&source, &path, &[]));
+    let node = cluster.node(0);
+    let output = through_proxy(node, &path, &[], |_| {
+        let (number, voters) = shard_of_the_queue(node);
+        voters
+            .iter()
+            .filter(|voter| **voter != 0)
+            .take(2)
+            .for_each(|voter| _ = cluster.node(*voter).ctl_ok(&["stop_app"]));
+        eventually("the shard is recovered", || {
+            node.ctl(&["recover_shard", &number, "--accept-loss"]).status.success()
+        });
+    });
+    fails(output);
+    let error = fails(restore(node, &path, &["--if-exists", "skip"]));
+    assert!(error.contains("an unknown part"), "{error}");
+    succeeds(restore(node, &path, &["--if-exists", "replace"]));
+    assert_holds(node, "q", 0..300, BYTES);
+}
+
+fn shards(node: &Node) -> Vec<Value> {
+    serde_json::from_str(&node.ctl_ok(&["list_shards", "--formatter", "json"])).expect("JSON")
+}
+
+/// Five nodes with three replicas of each shard.
+fn partially_replicated_cluster() -> Cluster {
     let config = "cluster.replication_factor = 3\ncluster.shards = 12\n".to_owned();
-    let mut cluster = Cluster::start_many(&vec![config; 5], |_| ());
-    let shards = |node: &Node| -> Vec<Value> {
-        serde_json::from_str(&node.ctl_ok(&["list_shards", "--formatter", "json"])).expect("JSON")
-    };
+    let cluster = Cluster::start_many(&vec![config; 5], |_| ());
     let is_placed = |shard: &Value| {
         let has_three_voters = shard["voters"].as_array().is_some_and(|voters| voters.len() == 3);
         has_three_voters && shard["voters"] == shard["replicas"] && shard["replicas"] == shard["target"]
     };
     eventually("the shards are placed", || shards(cluster.node(0)).iter().all(is_placed));
     eventually("all nodes have their data", || cluster.status(0).matches("has all data").count() == 5);
-    interrupt_restore(cluster.node(0), &path, &[]);
-    eventually("the position is recorded", || restore(cluster.node(0), &path, &["--dry-run"]).status.success());
+    cluster
+}
+
+/// The number and the voters of the shard that has the only queue.
+fn shard_of_the_queue(node: &Node) -> (String, [usize; 3]) {
     let mut found = None;
     eventually("the queue's shard is listed", || {
-        found = shards(cluster.node(0)).into_iter().find(|shard| shard["queues"] == 1);
+        found = shards(node).into_iter().find(|shard| shard["queues"] == 1);
         found.is_some()
     });
     let shard = found.expect("it is listed");
     let voter = |at: usize| usize::from(shard["voters"][at].as_str().expect("a name").as_bytes()[0] - b'a');
-    (1..3).for_each(|at| cluster.kill(voter(at)));
-    let (survivor, number) = (cluster.node(voter(0)), shard["shard"].to_string());
-    let recover_shard = || survivor.ctl(&["recover_shard", number.as_str(), "--accept-loss"]);
-    eventually("the shard is recovered", || recover_shard().status.success());
-    let error = fails(restore(survivor, &path, &["--if-exists", "skip"]));
-    assert!(error.contains("an unknown part"), "{error}");
+    (shard["shard"].to_string(), [0, 1, 2].map(voter))
 }
 
 /// Makes a running node the only member of its cluster.
@@ -214,9 +250,11 @@ pub(crate) fn through_proxy(
         io::copy(&mut (&client).take(2_000_000), &mut &node).expect("copied");
         meanwhile(&mut child);
         if child.try_wait().expect("its status").is_none() {
-            io::copy(&mut &client, &mut &node).expect("copied");
+            // A node that has failed the restore closes the connection. The caller checks the command's result.
+            let _ = io::copy(&mut &client, &mut &node);
+            let _ = client.shutdown(Shutdown::Read);
         }
-        node.shutdown(std::net::Shutdown::Write).expect("a socket");
+        node.shutdown(Shutdown::Write).expect("a socket");
     });
     child.wait_with_output().expect("it exits")
 }

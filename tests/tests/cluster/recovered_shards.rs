@@ -5,9 +5,12 @@ use std::process::Command;
 
 use amq_protocol::protocol::confirm;
 use serde_json::Value;
+use stream_protocol::Code;
+use stream_protocol::request::{Call, Request};
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::methods::{queue_declare, table, text};
 use warrenmq_tests::node::binary;
+use warrenmq_tests::stream::{StreamClient, WITH_STREAMS};
 use warrenmq_tests::{Node, Wire, With, eventually};
 
 use crate::catch_up_and_repair as backlog;
@@ -20,7 +23,11 @@ const DISCARDED: &str = "discarded this node's state";
 
 /// Five nodes and a standby. Returns the voters of shard 0.
 fn start() -> (Cluster, Vec<usize>) {
-    let mut cluster = Cluster::start_many(&vec![CONFIG.to_owned(); 5], |_| ());
+    start_with("")
+}
+
+fn start_with(config: &str) -> (Cluster, Vec<usize>) {
+    let mut cluster = Cluster::start_many(&vec![format!("{CONFIG}{config}"); 5], |_| ());
     let placed = await_placement(cluster.node(0), "abcde", 3);
     join(&mut cluster, "f", "cluster.standby = true\n", 0);
     (cluster, names(&placed[0]["voters"]).into_iter().map(number_of).collect())
@@ -112,6 +119,33 @@ fn former_replicas_and_a_standby_save_the_messages_that_a_recovery_has_given_up(
             assert_eq!(bodies, ["first", "second"], "{}", file.display());
         }
     }
+}
+
+#[test]
+fn an_offset_that_was_stored_during_the_outage_does_not_reach_the_recovered_stream() {
+    let (mut cluster, voters) = start_with(WITH_STREAMS);
+    let observer = (0..5).find(|node| !voters.contains(node)).expect("two nodes have no replica");
+    publish_to_streams(cluster.node(observer), "first");
+    await_all_data(&cluster, observer, 6);
+    voters[..2].iter().for_each(|node| cluster.kill(*node));
+    let node = cluster.node(observer);
+    let mut stream = None;
+    eventually("the report names the shard's stream", || {
+        let report = String::from_utf8_lossy(&node.ctl(&["recover_shard", "0"]).stderr).into_owned();
+        stream = (0..SHARDS).map(|number| format!("s{number}")).find(|it| report.contains(&format!("'{it}'")));
+        stream.is_some()
+    });
+    let (stream, mut client) = (stream.expect("it is named"), StreamClient::open(node));
+    let query = Call::QueryOffset { reference: "app", stream: &stream };
+    client.store_offset("app", &stream, 1000);
+    assert_eq!(client.number(&query), 1000, "the node has received the offset");
+    eventually("the shard is recovered", || node.ctl(&["recover_shard", "0", "--accept-loss"]).status.success());
+    // A client repeats its offset periodically.
+    client.send(&Request::StoreOffset { reference: "app", stream: &stream, offset: 1000 }).expect("it is sent");
+    eventually("the connection is closed", || node.log().contains("stored an offset after the recovery"));
+    // The node forwards these messages after the offset.
+    publish_to_streams(node, "second");
+    assert_eq!(StreamClient::open(node).code(&query), Code::NoOffset);
 }
 
 #[test]

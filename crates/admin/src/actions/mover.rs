@@ -16,7 +16,7 @@ use metadata::Vhost;
 use node::Node;
 use queue::{ConsumerId, Intervals, Op, Outcome, QueueId, Reply, Sequence, Token};
 use shards::{Record, Route, Turns};
-use topology::{Claim, QueueRecord};
+use topology::{Claim, QueueRecord, ShardId};
 
 use super::Stop;
 
@@ -64,6 +64,8 @@ pub(super) struct Mover {
     /// What may be out with it, by shard and queue.
     held: Option<(ShardSlot, QueueId, Vec<Sequence>)>,
     stop: Arc<Stop>,
+    /// The epochs of the recovered shards when the action began.
+    epochs: BTreeMap<ShardId, u64>,
 }
 
 impl Mover {
@@ -79,6 +81,7 @@ impl Mover {
             next_token: 1,
             held: None,
             stop,
+            epochs: node.membership().epochs(),
         }
     }
 
@@ -109,6 +112,7 @@ impl Mover {
                 Some(Reply::Picked(picked)) => {
                     let picked: Vec<Sequence> = picked.iter().collect();
                     self.held = Some((self.node.shards().slot(record), queue, picked.clone()));
+                    self.check_epoch(record).await?;
                     return Ok(Some(picked));
                 }
                 Some(_) => {
@@ -267,7 +271,22 @@ impl Mover {
         }
     }
 
-    /// Waits for news of the shards.
+    /// Fails if a queue's shard was recovered during the action. It can have given the selected sequence numbers to new messages.
+    async fn check_epoch(&self, record: &QueueRecord) -> Result<(), String> {
+        if !self.node.catch_up(node::ANSWER_PATIENCE).await {
+            return Err(
+                "this node cannot reach the metadata leader; the remaining messages stay in their queue".to_owned()
+            );
+        }
+        match record.location.shard().filter(|shard| self.node.membership().was_recovered_since(*shard, &self.epochs)) {
+            Some(shard) => Err(format!(
+                "shard {shard} was recovered during the action; the remaining messages stay in their queue"
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// Waits for the next events of the shards.
     async fn hear(&mut self) -> Result<(), String> {
         let mut events = Vec::new();
         tokio::select! {

@@ -45,16 +45,23 @@ pub(super) type Incomplete = BTreeMap<u64, Progress>;
 pub(super) struct Claim {
     node: Arc<Node>,
     name: String,
+    /// The epochs of the recovered shards when the restore began.
+    epochs: BTreeMap<ShardId, u64>,
 }
 
 impl Claim {
-    /// Fails if another restore has removed the claim, because this node was unreachable. It waits for current metadata, because
-    /// the shards can answer first after a network partition.
+    /// Fails if another restore has removed the claim, because this node was unreachable. It also fails after the recovery of a
+    /// shard, which can lack restored messages. It waits for current metadata, because the shards can answer first after a network
+    /// partition.
     pub(super) async fn check(&self) -> anyhow::Result<()> {
         let is_current = self.node.catch_up(node::ANSWER_PATIENCE).await;
         ensure!(is_current, "timed out waiting for the cluster: this node cannot reach a majority");
         let is_held = self.node.directory().parameters().of_component(RESTORE).any(|(_, name, _)| name == self.name);
         ensure!(is_held, "another restore has taken over while this node was unreachable");
+        ensure!(
+            self.node.membership().epochs() == self.epochs,
+            "a shard was recovered during the restore, and can lack messages"
+        );
         Ok(())
     }
 
@@ -102,7 +109,8 @@ impl Admin {
     /// A restore proceeds when its own claim is applied and it sees no other. Of several claims, those with higher names withdraw.
     pub(super) async fn claim_restore(&mut self) -> anyhow::Result<Claim> {
         let OwnerNode { run, member } = self.node.peers().owner_node();
-        let claim = Claim { node: Arc::clone(&self.node), name: format!("{RESTORE_CLAIM_PREFIX}{run:020}") };
+        let name = format!("{RESTORE_CLAIM_PREFIX}{run:020}");
+        let claim = Claim { node: Arc::clone(&self.node), name, epochs: self.node.membership().epochs() };
         let value = json!({"run": run, "member": member, "node": self.node.settings().node_name});
         self.link.change(change(&claim.name, Some(value))).await.context("cannot record the restore")?;
         let deadline = Instant::now() + TURN_TIMEOUT;

@@ -93,6 +93,17 @@ impl Membership {
         self.epochs.lock().get(&shard_group(shard)).copied().unwrap_or(0)
     }
 
+    /// The shards that were recovered, with their [epochs](Self::epoch).
+    pub fn epochs(&self) -> BTreeMap<ShardId, u64> {
+        let epochs = self.epochs.lock();
+        epochs.iter().filter_map(|(group, &epoch)| Some((group_shard(*group).filter(|_| epoch > 0)?, epoch))).collect()
+    }
+
+    /// Whether a shard was recovered after an earlier call of [`Self::epochs`].
+    pub fn was_recovered_since(&self, shard: ShardId, epochs: &BTreeMap<ShardId, u64>) -> bool {
+        self.epoch(shard) > epochs.get(&shard).copied().unwrap_or(0)
+    }
+
     pub(super) fn fence_groups(&self) {
         let epochs = self.epochs.lock();
         self.groups.with_node(|node, _| epochs.iter().for_each(|(group, epoch)| node.fence(*group, *epoch)));

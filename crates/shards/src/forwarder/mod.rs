@@ -24,6 +24,7 @@ use queue::{
     Batch, ConsumerId, ConsumerSpec, Delivery, Enqueue, Holding, Intervals, Op, Outcome, QueueId, Reply, Token,
 };
 use rustc_hash::FxHashMap;
+use stream::Record;
 
 use self::credits::{Credits, of_connection};
 use self::outage::Outage;
@@ -79,6 +80,19 @@ impl PendingBatch {
         let Batch { connection, number, urgent, ref ops, ref buffers } = *self.batch;
         let ops = ops.iter().filter(|op| !is_removed(op)).cloned().collect();
         self.batch = Arc::new(Batch { connection, number, urgent, ops, buffers: buffers.clone() });
+    }
+}
+
+/// Whether an op of this batch refers to messages that were delivered earlier. The stored offset of a stream consumer does.
+fn is_settlement(op: &Op, batch: &Batch) -> bool {
+    match op {
+        Op::Enqueue(Enqueue { message, .. }) if message.is_record() => {
+            message.resolve(&batch.buffers).is_some_and(|message| {
+                let (data, trailer) = message.record();
+                matches!(Record::decode(data, trailer), Some(Record::Offset { .. }))
+            })
+        }
+        _ => matches!(op, Op::Settle { .. } | Op::Annotate { .. } | Op::DeadLetterDone { .. }),
     }
 }
 
@@ -449,10 +463,13 @@ impl Forwarder {
     pub(crate) fn drop_deliveries(&mut self) -> BTreeSet<u64> {
         let holders = self.held.iter().filter(|((_, queue), held)| queue.is_stream() || !held.sequences.is_empty());
         let mut connections: BTreeSet<u64> = holders.map(|((consumer, _), _)| consumer.connection).collect();
-        let is_settlement = |op: &Op| matches!(op, Op::Settle { .. } | Op::Annotate { .. } | Op::DeadLetterDone { .. });
-        for pending in self.pending.iter_mut().filter(|pending| pending.batch.ops.iter().any(is_settlement)) {
-            connections.insert(pending.batch.connection);
-            pending.remove_ops(is_settlement);
+        for pending in &mut self.pending {
+            let batch = Arc::clone(&pending.batch);
+            let is_removed = |op: &Op| is_settlement(op, &batch);
+            if batch.ops.iter().any(is_removed) {
+                connections.insert(batch.connection);
+                pending.remove_ops(is_removed);
+            }
         }
         self.held.retain(|(consumer, _), _| !connections.contains(&consumer.connection));
         self.surplus.retain(|consumer, _| !connections.contains(&consumer.connection));
