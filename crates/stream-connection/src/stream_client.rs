@@ -19,6 +19,11 @@ use topology::{ConnectionId, QueueRecord};
 /// How long a question waits until this node's copy of a stream is up to date: longer than an election, shorter than clients wait for an answer (10 s).
 pub(crate) const CATCH_UP_PATIENCE: Duration = Duration::from_secs(4);
 
+/// The memory that a batch in flight takes beside its ops. Each stored offset is a batch of about 20 bytes.
+const BATCH_OVERHEAD_BYTES: usize = 512;
+/// The memory that an op takes beside its record.
+const OP_OVERHEAD_BYTES: usize = 128;
+
 /// Stores a consumer's offset for an operator. `false`: that is not known to be safe yet.
 pub async fn store_offset(node: &node::Node, stream: &QueueRecord, reference: &str, offset: u64) -> bool {
     let mut client = StreamClient::new(node.shards(), node.connections().new_id());
@@ -198,6 +203,7 @@ impl StreamClient {
         let number = self.next_batch;
         self.next_batch += 1;
         let Staged { ops, buffers, tickets, offsets, bytes } = staged;
+        let bytes = bytes + BATCH_OVERHEAD_BYTES + ops.len() * OP_OVERHEAD_BYTES;
         self.in_flight_bytes += bytes;
         self.sent.insert((shard, number), Sent { tickets, offsets, refused: Vec::new(), bytes });
         Batch { connection: self.handle.id.0, number, urgent: false, ops, buffers }

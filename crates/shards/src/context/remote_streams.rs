@@ -12,12 +12,14 @@ const MAX_READS: usize = replication::MAX_QUEUED_REQUESTS / cluster::MAX_MEMBERS
 #[derive(Debug)]
 pub(crate) struct RemoteStreams {
     pub(crate) read_permits: Semaphore,
+    /// The reads of all shards without a majority take turns. Their remaining replicas can be slow, and must not occupy every permit.
+    pub(crate) outage_permit: Semaphore,
     /// The next offset of each stream for which consumers wait. Each entry has a task that polls a replica.
     pub(crate) ends: Mutex<FxHashMap<QueueId, watch::Sender<u64>>>,
 }
 
 impl Default for RemoteStreams {
     fn default() -> Self {
-        Self { read_permits: Semaphore::new(MAX_READS), ends: Mutex::default() }
+        Self { read_permits: Semaphore::new(MAX_READS), outage_permit: Semaphore::new(1), ends: Mutex::default() }
     }
 }
