@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use cluster::placement::{MIN_VOTERS, ROOM_PER_BYTE};
 use cluster::{MAX_MEMBERS, MemberId};
-use durable::shard_group;
+use durable::{METADATA, shard_group};
 use metadata::{AdminOp, Change};
 use node::placement::{NodeFlag, PublishedSettings, StoredPlacement};
 use replication::{ClusterNode, FeatureLevel};
@@ -162,7 +162,9 @@ impl Admin {
             let is_in_group = |shard| self.node.membership().configuration(shard_group(shard)).contains(member);
             let left: Vec<ShardId> =
                 shards.filter(|it| map.has_replica(*it, member) != Some(false) || is_in_group(*it)).collect();
-            if left.is_empty() {
+            let metadata = self.node.membership().configuration(METADATA);
+            let has_vote = metadata.voters.contains(&member) || metadata.outgoing.contains(&member);
+            if left.is_empty() && (!has_vote || map.voters(METADATA).contains(&member)) {
                 return Ok(());
             }
             if !StoredPlacement::read(self.node.directory()).shrunk.contains(&member) {
@@ -178,10 +180,12 @@ impl Admin {
                     Some(obstacle) => format!(", which cannot move: {obstacle}. The moves then continue"),
                     None => ". The moves continue".to_owned(),
                 };
-                return Err(AdminError::Unavailable(format!(
-                    "node {name} still has {} shards{state}; follow them with list_shards",
-                    left.len()
-                )));
+                return Err(AdminError::Unavailable(match left.len() {
+                    0 => format!(
+                        "node {name} has no shards, but still votes on the metadata. Start the nodes that are down"
+                    ),
+                    count => format!("node {name} still has {count} shards{state}; follow them with list_shards"),
+                }));
             }
             sleep(POLL_INTERVAL).await;
         }

@@ -38,6 +38,9 @@ pub struct Rules {
     pub leads_by_number: bool,
     /// The members that store every group, and neither vote nor lead.
     pub standbys: BTreeSet<MemberId>,
+    /// The members that an operator has shrunk. They can be stopped together, so they vote in the metadata group only if it lacks other
+    /// nodes. The records of the shards leave them out.
+    pub shrunk: BTreeSet<MemberId>,
     /// The replicas per shard. `None` while a member runs a release without partial replication.
     pub factor: Option<usize>,
     /// The number of shards.
@@ -82,10 +85,13 @@ impl Rules {
     /// for so long that other nodes replace them as voters.
     pub fn assign(&self, shards: u32, members: &[MemberId], lost: &BTreeSet<MemberId>) -> Vec<Assignment> {
         let active = self.without_standbys(members);
+        let staying = Vec::from_iter(active.iter().copied().filter(|node| !self.shrunk.contains(node)));
+        let needs_shrunk = staying.iter().filter(|node| !lost.contains(node)).count() < MIN_VOTERS;
         let mut led: BTreeMap<MemberId, u32> = BTreeMap::new();
         let assign = |group: GroupId| {
             let record = self.partial_record(group, members);
-            let nodes = record.map_or(&active, |record| &record.next);
+            let all = if group.0 == 0 && !needs_shrunk { &staying } else { &active };
+            let nodes = record.map_or(all, |record| &record.next);
             // A record names a removed member until its replica is rebuilt, which can wait for disk space.
             let removed = nodes.iter().filter(|node| !members.contains(node));
             let lost: &BTreeSet<MemberId> = &lost.iter().chain(removed).copied().collect();

@@ -1432,6 +1432,19 @@ fn a_recovered_node_is_no_longer_shrunk() {
 }
 
 #[test]
+fn shrunk_nodes_can_be_stopped_together() {
+    let mut cluster = start(6, FACTOR_3);
+    await_placement(cluster.node(0), "abcdef", 3);
+    publish_to_all(cluster.node(0), 12, "first");
+    ["d", "e", "f"].into_iter().for_each(|node| _ = cluster.node(0).ctl_ok(&["shrink", node]));
+    // Without the shrunk nodes, the others tolerate one more failure.
+    (2..6).for_each(|number| cluster.kill(number));
+    cluster.node(0).ctl_ok(&["add_vhost", "later"]);
+    publish_to_all(cluster.node(0), 12, "second");
+    assert_all_have(cluster.node(1), 12, &["first", "second"]);
+}
+
+#[test]
 fn a_shrunk_node_stays_shrunk_with_a_new_disk() {
     let mut cluster = start(4, FACTOR_3);
     await_placement(cluster.node(0), "abcd", 3);

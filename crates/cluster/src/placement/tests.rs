@@ -61,6 +61,15 @@ fn lost_voters_are_replaced_and_the_last_three_nodes_vote_alone() {
 }
 
 #[test]
+fn shrunk_nodes_vote_on_the_metadata_only_if_it_lacks_other_nodes() {
+    let rules = Rules { shrunk: members(1..=3).into_iter().collect(), ..Rules::default() };
+    let voters = |count, lost: &[u64]| assign(&rules, &members(1..=count), lost).swap_remove(0).voters;
+    assert_eq!(voters(9, &[]), members(4..=8));
+    assert_eq!(voters(7, &[4]), members(5..=7));
+    assert_eq!(voters(6, &[4]), members([1, 2, 3, 5, 6]));
+}
+
+#[test]
 fn removed_members_lose_their_votes_before_their_replicas_are_rebuilt() {
     let replicas = members(1..=5);
     let record = ShardRecord { replicas: replicas.clone(), next: replicas, ..ShardRecord::default() };

@@ -41,6 +41,7 @@ impl ReplicatedMetadata {
             let mut rules = published.rules(zone_tag, own, shards, directory, &self.peers);
             (rules.shard_count, rules.standbys, rules.shards) =
                 (shards, stored.standbys.clone(), stored.shards.clone());
+            rules.shrunk.clone_from(&stored.shrunk);
             rules.factor = (!self.peers.has_member_known_below(FeatureLevel::PARTIAL_REPLICATION))
                 .then(|| published.scale(own, &stored).factor);
             // The first rules must have the zones.
