@@ -149,7 +149,12 @@ impl Planner<'_> {
         // A node that is down reports no space, and would copy everything when it returns.
         let may_lack_room =
             |node: MemberId, bytes: u64| !self.fits(node, bytes) || (bytes > 0 && !self.connected.contains(&node));
-        self.members.iter().any(|node| may_lack_room(*node, missing_bytes(*node)))
+        // After a restart, this node knows the size of a shard that it lacks only when that shard has a leader.
+        let has_unknown_size = |(group, record): (&GroupId, &ShardRecord)| {
+            self.reports.get(group).is_some_and(|report| report.epoch.is_none() && report.bytes == 0)
+                && self.members.iter().any(|node| !record.replicas.contains(node))
+        };
+        records().any(has_unknown_size) || self.members.iter().any(|node| may_lack_room(*node, missing_bytes(*node)))
     }
 
     /// Records a move that the shard's leader has committed.

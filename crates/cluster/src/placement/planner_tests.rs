@@ -306,6 +306,12 @@ fn a_removal_that_leaves_as_many_nodes_as_the_factor_waits_for_disk_space() {
     model.members.pop();
     (0..200).for_each(|round| model.step(round == 0));
     assert_eq!(model.counts(true), [9, 12, 12]);
+    // The sizes of the shards are unknown after a restart of all nodes.
+    let (reports, records) = (model.reports.clone(), model.rules.shards.clone());
+    model.reports.values_mut().for_each(|report| (report.epoch, report.bytes) = (None, 0));
+    model.step(false);
+    assert_eq!(model.rules.shards, records);
+    model.reports = reports;
     // The node's space is unknown while it restarts.
     model.room.clear();
     model.down.insert(member(1));
