@@ -101,6 +101,8 @@ impl Forwarder {
                         connections.send(connection, Event::Reply { token, reply });
                     }
                 }
+                // The connection has closed. Its detachment requeues the message, and new credit would register it on the leader again.
+                Event::Deliver(_) if !connections.is_local(connection) => {}
                 Event::Deliver(delivery) => {
                     let (queue, consumer) = (delivery.queue, delivery.consumer);
                     let is_credit_used = self.credits.count(consumer);

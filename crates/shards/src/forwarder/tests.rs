@@ -87,6 +87,15 @@ fn rule_1_pending_requests_are_resent_without_requeues() {
 }
 
 #[test]
+fn a_late_delivery_leaves_no_state_of_a_closed_connection() {
+    let mut it = Fixture::new();
+    it.connections.unregister(CONNECTION);
+    it.forwarder.close_connection(CONNECTION, &&it.node);
+    it.receive([delivery(1)]);
+    assert!(it.forwarder.unreported.is_empty());
+}
+
+#[test]
 fn a_recovery_closes_the_connection_of_an_idle_stream_consumer() {
     let mut it = Fixture::new();
     assert!(it.forwarder.drop_deliveries().is_empty(), "an idle consumer of a queue continues");

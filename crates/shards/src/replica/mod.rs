@@ -190,11 +190,12 @@ impl Replica {
     }
 
     pub(crate) fn receive_forwarded(&mut self, input: LeaderInput, clients: &mut Clients) {
-        match self.split(clients) {
-            (Some(leader), mut cx) => leader.receive(input, &mut cx),
-            _ if matches!(input, LeaderInput::ForwarderLost(_)) => {}
+        match (self.split(clients), input) {
+            ((Some(leader), mut cx), input) => leader.receive(input, &mut cx),
+            // A death is reported once. The next leader must not adopt the consumers of that node.
+            (_, LeaderInput::ForwarderLost(node)) => self.deferred.retain(|deferred| deferred.node() != node),
             // The forwarder can learn of this node's election first.
-            _ => {
+            (_, input) => {
                 if self.has_won_election() {
                     self.deferred.push(DeferredInput { turn: 0, input });
                 }
