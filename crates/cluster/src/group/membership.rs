@@ -50,11 +50,13 @@ impl Group {
     /// A change needs a majority of the new voters to complete, and blocks the group until then. It is therefore proposed only if
     /// `is_reachable` holds for that majority and for every learner that it promotes. A `lost` member stays a learner if enough other
     /// voters are desired, so that it does not block the change. The leader keeps its own vote until a voter can take over that
-    /// meets the same conditions. `is_linked` tells whether one peer reaches another.
+    /// meets the same conditions. `is_linked` tells whether two peers reach each other. A voter for which `keeps_leadership` is false,
+    /// such as a drained one, would hand the group back before it can promote a learner.
     pub(crate) fn reconcile(
         &mut self,
         is_reachable: impl Fn(MemberId) -> bool,
         is_linked: impl Fn(MemberId, MemberId) -> bool,
+        keeps_leadership: impl Fn(MemberId) -> bool,
         lost: &BTreeSet<MemberId>,
     ) {
         if !self.is_leader() || !self.leading || self.configuration_write.is_some() || self.raft.raft.has_pending_conf()
@@ -109,7 +111,7 @@ impl Group {
             let can_complete = |member| {
                 let reaches = |other| is_reachable(other) && is_linked(member, other);
                 Configuration::of_voters(voters.iter().copied()).quorum(reaches)
-                    && to_promote.iter().all(|it| reaches(**it))
+                    && to_promote.iter().all(|it| reaches(**it) && keeps_leadership(member))
             };
             let is_successor = |member| voters.contains(&member) && is_reachable(member) && can_complete(member);
             if let Some(transferee) = self.transferee(is_successor) {

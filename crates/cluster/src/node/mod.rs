@@ -502,9 +502,12 @@ impl Node {
             self.watch_peers(now);
             let can_commit =
                 |member| member == self.me || self.peers.is_reachable(member) && !self.frozen_peers.contains(&member);
-            let is_linked = |from, to| !self.missing_links.contains(&(from, to));
+            // An earlier release reports no links, and packet loss can affect one direction only.
+            let is_linked =
+                |one, other| !self.missing_links.contains(&(one, other)) && !self.missing_links.contains(&(other, one));
+            let keeps_leadership = |peer| self.peers.is_good(peer) && !self.clock_outliers.contains(&peer);
             for group in self.groups.values_mut() {
-                group.get_mut().reconcile(can_commit, is_linked, &self.lost);
+                group.get_mut().reconcile(can_commit, is_linked, keeps_leadership, &self.lost);
             }
             self.balance(now);
         }

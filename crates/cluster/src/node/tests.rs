@@ -444,10 +444,14 @@ fn a_follower_releases_applied_entries_when_no_election_can_need_them() {
 impl Lied {
     /// Both peers acknowledge the leader's log up to `index`.
     fn hear_acknowledgements(&mut self, index: Index) {
+        self.hear_acknowledgements_of(&[2, 3], index);
+    }
+
+    fn hear_acknowledgements_of(&mut self, peers: &[u8], index: Index) {
         let mut message = Message::default();
         message.set_msg_type(MessageType::MsgAppendResponse);
         (message.term, message.index) = (self.node.view(GROUP).unwrap().term.0, index.0);
-        for peer in [2, 3] {
+        for &peer in peers {
             let mut batch = RaftBatch::new(Class::Control);
             batch.add(GROUP, &message);
             self.node.receive(MemberId::of([peer; 16]), &batch.finish().unwrap().to_bytes(), self.now).unwrap();
@@ -531,7 +535,7 @@ fn a_leaving_leader_keeps_its_group_while_the_future_voters_do_not_reach_each_ot
         leader.node.link_up(other, leader.now);
         leader.elect();
         if !transfers {
-            leader.node.set_missing_links([(one, other), (other, one)].into());
+            leader.node.set_missing_links([(one, other)].into());
         }
         leader.node.set_members(GROUP, vec![one, other], vec![one, other]);
         leader.hear_acknowledgements(leader.node.view(GROUP).unwrap().last);
@@ -540,6 +544,31 @@ fn a_leaving_leader_keeps_its_group_while_the_future_voters_do_not_reach_each_ot
         let view = leader.node.view(GROUP).unwrap();
         assert_eq!((view.leader, view.transferring), (Some(leader.node.me()), transfers));
     }
+}
+
+#[test]
+fn a_leaving_leader_promotes_its_replacement_if_the_other_voters_are_drained() {
+    let mut leader = Lied::new(1);
+    let peers = [2, 3, 4].map(|id| MemberId::of([id; 16]));
+    peers[1..].iter().for_each(|peer| leader.node.link_up(*peer, leader.now));
+    leader.elect();
+    leader.node.set_members(GROUP, peers.into(), peers.into());
+    for _ in 0..10 {
+        let view = leader.node.view(GROUP).unwrap();
+        if view.configuration.voters.contains(&peers[2]) {
+            return;
+        }
+        assert!(!view.transferring, "a drained voter would hand the group back");
+        leader.hear_acknowledgements_of(&[2, 3, 4], view.last);
+        for peer in &peers[..2] {
+            let status = wire::NodeStatus { draining: true, ..wire::NodeStatus::default() };
+            leader.node.receive_decoded(*peer, PeerMessage::Status(status), leader.now);
+        }
+        leader.now += leader.node.config.tick;
+        leader.node.tick(leader.now);
+        leader.work();
+    }
+    panic!("the learner was not promoted");
 }
 
 #[test]
