@@ -175,6 +175,7 @@ impl Membership {
         }
         self.restart_guard.open_groups(&starts)?;
         self.fence_groups();
+        self.groups.with_node(|node, _| node.set_standbys(self.peers.standbys()));
         if self.wants_standby() {
             // It can still be a voter. Stream protocol publishers are fastest on the leader.
             self.groups.avoid_leadership();

@@ -63,6 +63,7 @@ impl Membership {
     /// of an earlier epoch must have stopped when this node gets its metadata lease.
     pub fn set_standbys_and_epochs(&self, standbys: &BTreeSet<MemberId>, epochs: BTreeMap<GroupId, u64>) {
         self.peers.set_standbys(standbys);
+        self.groups.with_node(|node, _| node.set_standbys(standbys.clone()));
         let admits_all = standbys.is_empty() && epochs.is_empty();
         self.peers.set_admission_level(if admits_all { FeatureLevel::BASE } else { FeatureLevel::PARTIAL_REPLICATION });
         let mut known = self.epochs.lock();

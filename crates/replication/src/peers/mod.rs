@@ -336,6 +336,10 @@ impl Peers {
             && self.states.read().iter().any(is_late)
     }
 
+    pub(crate) fn standbys(&self) -> BTreeSet<MemberId> {
+        self.standbys.read().clone()
+    }
+
     pub(crate) fn set_standbys(&self, standbys: &BTreeSet<MemberId>) {
         self.standbys.write().clone_from(standbys);
     }
