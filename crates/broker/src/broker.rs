@@ -17,7 +17,9 @@ use tokio::sync::mpsc;
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a node that is about to leave waits for its connections to the other nodes. It has only just started.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often that node checks its connections, and later its removal.
+/// How long a dismissed node still waits to apply its removal, which tells it the remaining members.
+const REMOVAL_APPLY_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a leaving node checks its connections, and later its removal.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A node that is about to leave waits this long for the next repair on another node. Repairs are retried every few seconds.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(15);
@@ -119,7 +121,7 @@ impl Broker {
         // The last member must lead, so that the removed nodes can leave.
         if !self.is_last_member() {
             self.node.groups().avoid_leadership();
-            if let Err(error) = self.admin().forget(self.node.peers().me()).await {
+            if let Err(error) = self.remove_self().await {
                 // An earlier attempt can have committed the removal.
                 if !is_repeated {
                     durable::cancel_leaving(dir).map_err(unwritable)?;
@@ -144,6 +146,20 @@ impl Broker {
         Ok(())
     }
 
+    /// Proposes this node's removal. The metadata leader can stop replicating to this node before it has sent the commit, so the
+    /// dismissal by a peer also counts as a result.
+    async fn remove_self(&self) -> Result<(), AdminError> {
+        let mut admin = self.admin();
+        let dismissed = async {
+            self.node.membership().dismissed().await;
+            tokio::time::sleep(REMOVAL_APPLY_TIMEOUT).await;
+        };
+        tokio::select! {
+            removed = admin.forget(self.node.peers().me()) => removed.map(drop),
+            () = dismissed => Ok(()),
+        }
+    }
+
     /// Why this node can have the only intact copy of a message after it has left.
     fn reasons_to_keep_data(&self, unrepaired: &[String]) -> Vec<String> {
         let mut reasons: Vec<String> =
@@ -160,6 +176,11 @@ impl Broker {
         {
             let name = &other.name;
             reasons.push(format!("Only {name} has another copy of the messages; verify it with `rabbitmqctl scrub`."));
+        }
+        // Other nodes can have left in the entries that this node has missed.
+        let is_member = self.node.peers().members().contains(&self.node.peers().me());
+        if is_member && self.node.membership().dismissal().is_some() && has_messages() {
+            reasons.push("This node does not know which members remain.".to_owned());
         }
         reasons
     }
