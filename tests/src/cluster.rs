@@ -80,6 +80,18 @@ impl Cluster {
         (cluster, proxies)
     }
 
+    /// Starts one node for each name. Their links pass through proxies.
+    #[track_caller]
+    pub fn start_named_with_proxies(names: &'static [&'static str], config: &str) -> (Cluster, Proxies) {
+        let addresses: Vec<SocketAddr> = names.iter().map(|_| free_address()).collect();
+        let (mut cluster, proxies) = (Cluster::empty(), Proxies::start_named(names, addresses.clone()));
+        for (name, address) in names.iter().zip(addresses) {
+            cluster.add(name, address.to_string(), config, &["--peers", &proxies.peers()]);
+        }
+        cluster.start_missing();
+        (cluster, proxies)
+    }
+
     /// Starts three nodes, each on its own host of a network.
     #[track_caller]
     pub fn start_in(network: &Network) -> Cluster {

@@ -1,12 +1,14 @@
 //! Who belongs to a cluster: nodes join and leave it as operators tell them with `warrenmq ctl`.
 
 use std::fs;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use amq_protocol::protocol::{BasicProperties, confirm};
 use warrenmq_tests::cluster::{Cluster, free_address};
 use warrenmq_tests::methods::{exchange_declare, publish, queue_bind, queue_declare, table, text};
 use warrenmq_tests::{Node, Setup, Wire, With, delayed, eventually};
+
+use crate::scaling::{names, shards};
 
 /// A durable queue with messages from 1 to `count`, which are confirmed.
 #[track_caller]
@@ -161,6 +163,45 @@ fn a_returning_node_gets_its_votes_back_while_another_one_stays_lost() {
     eventually("the remaining nodes vote alone", || have_voters(&cluster, 3));
     cluster.start_one(3);
     eventually("the returning node votes", || have_voters(&cluster, 4));
+}
+
+#[test]
+fn a_node_that_only_one_peer_reaches_loses_its_votes() {
+    /// Many leader changes would fit into this time.
+    const STABLE_FOR: Duration = Duration::from_secs(3);
+    let (cluster, links) = Cluster::start_named_with_proxies(&["a", "b", "c", "d"], "cluster.lost_after = 1000\n");
+    are_complete(cluster.node(3), &["a", "b", "c", "d"]);
+    let others_vote = || shards(cluster.node(3)).iter().all(|shard| names(&shard["voters"]) == ["b", "c", "d"]);
+    (1..3).for_each(|peer| links.sever(0, peer));
+    eventually("the other nodes get the votes and keep them", || {
+        let deadline = Instant::now() + STABLE_FOR;
+        std::iter::repeat_with(others_vote).take_while(|_| Instant::now() < deadline).all(|is_kept| is_kept)
+    });
+}
+
+#[test]
+fn a_reset_completes_if_its_node_misses_the_commit_of_its_removal() {
+    let (cluster, links) = Cluster::start_with_proxies("", |_| ());
+    fill(cluster.node(0), "q", 5);
+    cluster.is_whole();
+    let (node, incoming) = (cluster.node(2), [(0, 2), (1, 2)]);
+    node.ctl_ok(&["stop_app"]);
+    incoming.iter().for_each(|direction| links.delay(*direction, Duration::from_millis(40)));
+    std::thread::scope(|scope| {
+        let reset = scope.spawn(|| node.ctl_ok(&["reset"]));
+        // The node proposes its removal directly after it has written this file.
+        while !node.data_dir().join("leaving").exists() && !reset.is_finished() {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        links.block(&incoming);
+        let has_left = || shards(cluster.node(0)).iter().all(|shard| !names(&shard["replicas"]).contains(&"c"));
+        eventually("the others have removed the node", has_left);
+        (0..2).for_each(|peer| links.sever(2, peer));
+        links.unblock(&incoming);
+        links.unblock(&[(0, 2), (1, 2), (2, 0), (2, 1)]);
+    });
+    are_complete(cluster.node(0), &["a", "b"]);
+    Wire::open(cluster.node(0)).has_ready("q", 5);
 }
 
 #[test]

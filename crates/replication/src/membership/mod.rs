@@ -88,8 +88,7 @@ pub struct Membership {
     addresses: RwLock<AddressOverrides>,
     /// `None` until this node's metadata is current.
     rules: RwLock<Option<Rules>>,
-    /// The members that have been down for so long that other nodes get their votes.
-    lost: RwLock<BTreeSet<MemberId>>,
+    lost: RwLock<placement::LostMembers>,
     /// Computed from the members, `rules` and `lost`. Locked before the Raft groups.
     shard_map: Mutex<Arc<ShardMap>>,
     /// The epochs of the groups that have a record, from the applied metadata. They only grow, so they apply before that is current. Locked

@@ -36,6 +36,18 @@ pub struct ClusterNode {
     pub has_assigned_roles: bool,
 }
 
+/// The members that have been unreachable for `cluster.lost_after`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct LostMembers {
+    /// This node does not reach them, so it cannot replicate to them.
+    for_this_node: BTreeSet<MemberId>,
+    /// Most nodes do not reach them, so they lose their votes. If each node used its own links for that, the nodes of a partial
+    /// network partition would assign different voters, and each leader would undo the changes of the previous one.
+    for_most_nodes: BTreeSet<MemberId>,
+    /// The members that most nodes do not reach now, and since when.
+    cut_off_at: BTreeMap<MemberId, Duration>,
+}
+
 impl Membership {
     /// Sets the placement rules. Until the first call this node changes no group's members, because its metadata may be out of date.
     pub fn set_placement_rules(&self, rules: Rules) {
@@ -258,8 +270,8 @@ impl Membership {
         let mut map = self.shard_map.lock();
         let members = self.peers.members();
         let Some(rules) = self.rules.read().clone().filter(|_| !self.formation.is_recovering()) else { return };
-        let lost = self.lost_members();
-        let assignments = rules.assign(rules.shard_count, &members, &lost);
+        let lost = self.lost.read().clone();
+        let assignments = rules.assign(rules.shard_count, &members, &lost.for_most_nodes);
         *map = Arc::new(ShardMap { assignments, members, rules });
         // A node cannot start without the metadata, and a removed member may have the only copy of a shard.
         let mut needed = self.removed_members();
@@ -267,8 +279,7 @@ impl Membership {
         let metadata_replicas = [&map.members[..], &needed].concat();
         self.move_guard.update(&self.groups, &map, &needed);
         self.groups.with_node(|node, _| {
-            node.set_standbys(map.rules.standbys.clone());
-            node.set_lost(lost);
+            node.set_lost(lost.for_this_node);
             for (group, Assignment { voters, leader }) in self.groups.ids().zip(&map.assignments) {
                 let replicas = if group == METADATA { Some(metadata_replicas.clone()) } else { map.replicas(group) };
                 if let Some(replicas) = replicas {
@@ -409,17 +420,25 @@ impl Membership {
     /// Moves the votes of members that have been down for too long to other nodes, and returns them after a reconnect.
     pub(crate) fn update_lost_voters(&self) {
         let timeout = Duration::from_millis(self.peers.settings().lost_after_ms);
-        let is_lost = |member: &MemberId| self.peers.downtime(*member) > timeout;
-        let lost: BTreeSet<MemberId> = self.peers.members().into_iter().filter(is_lost).collect();
+        let (members, links, now) = (self.peers.members(), self.peers.links(), self.peers.now());
+        let mut lost = LostMembers::default();
+        lost.for_this_node.extend(members.iter().filter(|member| self.peers.downtime(**member) > timeout));
+        for member in members.into_iter().filter(|member| links.is_cut_off(*member)) {
+            let since = self.lost.read().cut_off_at.get(&member).copied().unwrap_or(now);
+            lost.cut_off_at.insert(member, since);
+            if lost.for_this_node.contains(&member) || now.saturating_sub(since) > timeout {
+                lost.for_most_nodes.insert(member);
+            }
+        }
         if *self.lost.read() != lost {
             *self.lost.write() = lost;
             self.update_placement();
         }
     }
 
-    /// The members that have been down for longer than `cluster.lost_after`.
+    /// The members that this node has not reached for `cluster.lost_after`.
     pub fn lost_members(&self) -> BTreeSet<MemberId> {
-        self.lost.read().clone()
+        self.lost.read().for_this_node.clone()
     }
 
     /// The members, sorted by name.

@@ -6,7 +6,7 @@ use cluster::{Configuration, MemberId};
 
 /// The links that each node reports. An empty list is no evidence, because standbys and older releases report none.
 #[derive(Default)]
-pub(super) struct Links(BTreeMap<MemberId, Vec<MemberId>>);
+pub(crate) struct Links(BTreeMap<MemberId, Vec<MemberId>>);
 
 impl Links {
     pub(super) fn add(&mut self, node: MemberId, links: Vec<MemberId>) {
@@ -20,6 +20,13 @@ impl Links {
         configuration.voters.iter().chain(&configuration.outgoing).any(|&leader| {
             is_usable(leader) && configuration.quorum(|voter| is_usable(voter) && self.may_be_linked(leader, voter))
         })
+    }
+
+    /// Whether fewer than half of the other nodes that report links have one to this node.
+    pub(crate) fn is_cut_off(&self, node: MemberId) -> bool {
+        let reports = || self.0.iter().filter(|(other, links)| **other != node && !links.is_empty());
+        let linked = reports().filter(|(_, links)| links.contains(&node)).count();
+        !self.is_running(node) || linked * 2 < reports().count()
     }
 
     fn is_running(&self, node: MemberId) -> bool {
@@ -39,6 +46,20 @@ impl Links {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_node_is_cut_off_if_most_others_do_not_reach_it() {
+        let [a, b, c, d] = [1, 2, 3, 4].map(|raw| MemberId::from_raw(raw).unwrap());
+        let cut_off = |reports: &[(MemberId, Vec<MemberId>)]| {
+            let links = Links(reports.iter().cloned().collect());
+            Vec::from_iter([a, b, c, d].into_iter().filter(|node| links.is_cut_off(*node)))
+        };
+        assert_eq!(cut_off(&[(b, vec![c, d]), (c, vec![a, b, d]), (d, vec![a, b, c])]), [], "one link is broken");
+        assert_eq!(cut_off(&[(b, vec![c, d]), (c, vec![b, d]), (d, vec![a, b, c])]), [a]);
+        assert_eq!(cut_off(&[(a, vec![d]), (b, vec![c, d]), (c, vec![b, d]), (d, vec![a, b, c])]), [a]);
+        assert_eq!(cut_off(&[(a, vec![b, c]), (b, vec![]), (c, vec![])]), [d], "older releases report no links");
+        assert_eq!(cut_off(&[(a, vec![])]), [b, c, d]);
+    }
 
     #[test]
     fn voters_without_a_link_to_each_other_are_no_majority() {

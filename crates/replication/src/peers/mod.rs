@@ -426,12 +426,17 @@ impl Peers {
 
     /// Whether a majority of a configuration is running, is not `excluded`, and has links to one of its own nodes.
     pub fn has_connected_majority(&self, configuration: &Configuration, excluded: &BTreeSet<MemberId>) -> bool {
+        self.links().has_majority(configuration, excluded)
+    }
+
+    /// The links of this node and of its connected peers.
+    pub(crate) fn links(&self) -> Links {
         let mut links = Links::default();
         let states = self.states.read();
         let connected = || states.iter().filter(|peer| peer.is_up);
         links.add(self.me, connected().map(|peer| peer.member).collect());
         connected().for_each(|peer| links.add(peer.member, peer.links.clone()));
-        links.has_majority(configuration, excluded)
+        links
     }
 
     /// Claims disk space on the connected replicas until their next status. Returns `false` if one would have less than `keep_free` left.
