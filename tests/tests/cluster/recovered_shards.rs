@@ -141,10 +141,13 @@ fn an_offset_that_was_stored_during_the_outage_does_not_reach_the_recovered_stre
     assert_eq!(client.number(&query), 1000, "the node has received the offset");
     eventually("the shard is recovered", || node.ctl(&["recover_shard", "0", "--accept-loss"]).status.success());
     // A client repeats its offset periodically.
-    client.send(&Request::StoreOffset { reference: "app", stream: &stream, offset: 1000 }).expect("it is sent");
+    client.0.send(&Request::StoreOffset { reference: "app", stream: &stream, offset: 1000 }).expect("it is sent");
     eventually("the connection is closed", || node.log().contains("stored an offset after the recovery"));
-    // The node forwards these messages after the offset.
-    publish_to_streams(node, "second");
+    // The node forwards this message after the offset.
+    let mut publisher = Wire::open(node);
+    publisher.call(confirm::Select::default());
+    publisher.publish("", &stream, "second");
+    publisher.all_confirmed(1..=1);
     assert_eq!(StreamClient::open(node).code(&query), Code::NoOffset);
 }
 
