@@ -106,16 +106,18 @@ pub async fn fetch_stream_chunks<'a>(
     let known_end = context.remote_streams.ends.lock().get(&stream).map_or(0, |end| *end.borrow());
     let decode = |input: &[u8]| FetchedChunks::decode(input).filter(|read| read.end > offset || known_end <= offset);
     loop {
-        let outage_permit = match context.outages().contains(context.table().durable_slot(shard)) {
-            true => Some(context.remote_streams.outage_permit.acquire().await),
-            false => None,
-        };
         let connection_permit = connection_permits.acquire().await;
-        let node_permit = context.remote_streams.read_permits.acquire().await;
-        if let Some(read) = ask_replicas(context, shard, request.clone(), decode).await {
-            return (read, connection_permit, node_permit);
+        // A read does not wait for the outage permit, because it would block the connection's reads of other shards.
+        let is_unavailable = context.outages().contains(context.table().durable_slot(shard));
+        if let Ok(_outage_permit) =
+            is_unavailable.then(|| context.remote_streams.outage_permit.try_acquire()).transpose()
+        {
+            let node_permit = context.remote_streams.read_permits.acquire().await;
+            if let Some(read) = ask_replicas(context, shard, request.clone(), decode).await {
+                return (read, connection_permit, node_permit);
+            }
         }
-        drop((connection_permit, outage_permit, node_permit));
+        drop(connection_permit);
         sleep(RETRY_INTERVAL).await;
     }
 }
