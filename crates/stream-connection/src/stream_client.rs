@@ -28,12 +28,15 @@ const OP_OVERHEAD_BYTES: usize = 128;
 pub async fn store_offset(node: &node::Node, stream: &QueueRecord, reference: &str, offset: u64) -> bool {
     let mut client = StreamClient::new(node.shards(), node.connections().new_id());
     client.store_offset(stream, reference, offset);
-    if node.shards().is_remote_stream(stream) {
-        return tokio::time::timeout(CATCH_UP_PATIENCE, client.commit(stream, node.connections().new_id()))
-            .await
-            .is_ok();
-    }
-    client.catch_up(stream).await
+    let is_committed = if node.shards().is_remote_stream(stream) {
+        tokio::time::timeout(CATCH_UP_PATIENCE, client.commit(stream, node.connections().new_id())).await.is_ok()
+    } else {
+        client.catch_up(stream).await
+    };
+    // The recovery of a shard drops a pending offset, and closes its client.
+    let mut events = Vec::new();
+    client.handle.mailbox.take(&mut events);
+    is_committed && !events.iter().any(|event| matches!(event, Event::Close(_)))
 }
 
 /// Something that was appended has come to an end.
