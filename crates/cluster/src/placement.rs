@@ -85,12 +85,11 @@ impl Rules {
     /// for so long that other nodes replace them as voters.
     pub fn assign(&self, shards: u32, members: &[MemberId], lost: &BTreeSet<MemberId>) -> Vec<Assignment> {
         let active = self.without_standbys(members);
-        let staying = Vec::from_iter(active.iter().copied().filter(|node| !self.shrunk.contains(node)));
-        let needs_shrunk = staying.iter().filter(|node| !lost.contains(node)).count() < MIN_VOTERS;
+        let metadata_nodes = self.metadata_nodes(&active, lost);
         let mut led: BTreeMap<MemberId, u32> = BTreeMap::new();
         let assign = |group: GroupId| {
             let record = self.partial_record(group, members);
-            let all = if group.0 == 0 && !needs_shrunk { &staying } else { &active };
+            let all = if group.0 == 0 { &metadata_nodes } else { &active };
             let nodes = record.map_or(all, |record| &record.next);
             // A record names a removed member until its replica is rebuilt, which can wait for disk space.
             let removed = nodes.iter().filter(|node| !members.contains(node));
@@ -118,6 +117,17 @@ impl Rules {
             Some(Assignment { voters, leader })
         };
         (0..=shards).map(GroupId).filter_map(assign).collect()
+    }
+
+    /// The candidates for the metadata's votes. Shrunk nodes only fill them up to [`MIN_VOTERS`] running ones, so that they do not become the
+    /// majority when one other node is lost.
+    fn metadata_nodes(&self, active: &[MemberId], lost: &BTreeSet<MemberId>) -> Vec<MemberId> {
+        let (mut shrunk, mut nodes): (Vec<_>, Vec<_>) = active.iter().partition(|node| self.shrunk.contains(node));
+        let running = nodes.iter().filter(|node| !lost.contains(node)).count();
+        shrunk.sort_by_key(|node| lost.contains(node));
+        nodes.extend(shrunk.into_iter().take(MIN_VOTERS.saturating_sub(running)));
+        nodes.sort_unstable();
+        nodes
     }
 
     /// The members that can vote. A standby does if no other member exists.

@@ -66,7 +66,8 @@ fn shrunk_nodes_vote_on_the_metadata_only_if_it_lacks_other_nodes() {
     let voters = |count, lost: &[u64]| assign(&rules, &members(1..=count), lost).swap_remove(0).voters;
     assert_eq!(voters(9, &[]), members(4..=8));
     assert_eq!(voters(7, &[4]), members(5..=7));
-    assert_eq!(voters(6, &[4]), members([1, 2, 3, 5, 6]));
+    assert_eq!(voters(6, &[4]), members([1, 5, 6]));
+    assert_eq!(voters(6, &[1, 4, 5]), members([2, 3, 6]));
 }
 
 #[test]
