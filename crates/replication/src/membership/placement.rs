@@ -421,9 +421,12 @@ impl Membership {
     pub(crate) fn update_lost_voters(&self) {
         let timeout = Duration::from_millis(self.peers.settings().lost_after_ms);
         let (members, links, now) = (self.peers.members(), self.peers.links(), self.peers.now());
-        let mut lost = LostMembers::default();
+        let (mut lost, map) = (LostMembers::default(), self.shard_map());
+        // The links to standbys and shrunk nodes do not count, because a majority should not depend on those nodes.
+        let mut counted = map.rules.without_standbys(&members);
+        counted.retain(|member| !map.rules.shrunk.contains(member));
         lost.for_this_node.extend(members.iter().filter(|member| self.peers.downtime(**member) > timeout));
-        for member in members.into_iter().filter(|member| links.is_cut_off(*member)) {
+        for member in members.into_iter().filter(|member| links.is_cut_off(*member, &counted)) {
             let since = self.lost.read().cut_off_at.get(&member).copied().unwrap_or(now);
             lost.cut_off_at.insert(member, since);
             if lost.for_this_node.contains(&member) || now.saturating_sub(since) > timeout {

@@ -22,11 +22,11 @@ impl Links {
         })
     }
 
-    /// Whether fewer than half of the other nodes that report links have one to this node.
-    pub(crate) fn is_cut_off(&self, node: MemberId) -> bool {
-        let reports = || self.0.iter().filter(|(other, links)| **other != node && !links.is_empty());
-        let linked = reports().filter(|(_, links)| links.contains(&node)).count();
-        !self.is_running(node) || linked * 2 < reports().count()
+    /// Whether a node is down, or fewer than half of the other running `members` can have a link to it.
+    pub(crate) fn is_cut_off(&self, node: MemberId, members: &[MemberId]) -> bool {
+        let others = || members.iter().filter(|other| **other != node && self.is_running(**other));
+        let linked = others().filter(|other| self.may_be_linked(**other, node)).count();
+        !self.is_running(node) || linked * 2 < others().count()
     }
 
     fn is_running(&self, node: MemberId) -> bool {
@@ -52,13 +52,14 @@ mod tests {
         let [a, b, c, d] = [1, 2, 3, 4].map(|raw| MemberId::from_raw(raw).unwrap());
         let cut_off = |reports: &[(MemberId, Vec<MemberId>)]| {
             let links = Links(reports.iter().cloned().collect());
-            Vec::from_iter([a, b, c, d].into_iter().filter(|node| links.is_cut_off(*node)))
+            Vec::from_iter([a, b, c, d].into_iter().filter(|node| links.is_cut_off(*node, &[a, b, c, d])))
         };
         assert_eq!(cut_off(&[(b, vec![c, d]), (c, vec![a, b, d]), (d, vec![a, b, c])]), [], "one link is broken");
         assert_eq!(cut_off(&[(b, vec![c, d]), (c, vec![b, d]), (d, vec![a, b, c])]), [a]);
         assert_eq!(cut_off(&[(a, vec![d]), (b, vec![c, d]), (c, vec![b, d]), (d, vec![a, b, c])]), [a]);
         assert_eq!(cut_off(&[(a, vec![b, c]), (b, vec![]), (c, vec![])]), [d], "older releases report no links");
         assert_eq!(cut_off(&[(a, vec![])]), [b, c, d]);
+        assert_eq!(cut_off(&[(a, vec![d]), (d, vec![a, b, c])]), [a], "b and c can have a link to each other");
     }
 
     #[test]
