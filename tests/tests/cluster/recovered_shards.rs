@@ -4,17 +4,18 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use amq_protocol::protocol::confirm;
-use serde_json::Value;
+use serde_json::{Value, json};
 use stream_protocol::Code;
 use stream_protocol::request::{Call, Request};
 use warrenmq_tests::cluster::Cluster;
+use warrenmq_tests::http::{Http, WITH_API};
 use warrenmq_tests::methods::{queue_declare, table, text};
 use warrenmq_tests::node::binary;
 use warrenmq_tests::stream::{StreamClient, WITH_STREAMS};
 use warrenmq_tests::{Node, Wire, With, eventually};
 
 use crate::catch_up_and_repair as backlog;
-use crate::scaling::{await_placement, join, names, number_of, publish_to_all};
+use crate::scaling::{await_placement, join, names, number_of, publish_to_all, shards};
 
 const CONFIG: &str = "cluster.replication_factor = 3\ncluster.shards = 12\n";
 const SHARDS: usize = 12;
@@ -81,6 +82,17 @@ fn recover_from_outdated_voter(cluster: &mut Cluster, voters: &[usize]) -> (usiz
     (observer, queue.expect("the shard has a queue"))
 }
 
+/// The queue or stream with this prefix in shard 0, which must lack its majority.
+fn name_in_shard(node: &Node, prefix: &str) -> String {
+    let mut name = None;
+    eventually("the report names it", || {
+        let report = String::from_utf8_lossy(&node.ctl(&["recover_shard", "0"]).stderr).into_owned();
+        name = (0..SHARDS).map(|number| format!("{prefix}{number}")).find(|it| report.contains(&format!("'{it}'")));
+        name.is_some()
+    });
+    name.expect("it is named")
+}
+
 fn saved_files(node: &Node) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(node.data_dir().join("discarded")).into_iter().flatten();
     let paths = entries.map(|entry| entry.expect("it is readable").path());
@@ -129,13 +141,7 @@ fn an_offset_that_was_stored_during_the_outage_does_not_reach_the_recovered_stre
     await_all_data(&cluster, observer, 6);
     voters[..2].iter().for_each(|node| cluster.kill(*node));
     let node = cluster.node(observer);
-    let mut stream = None;
-    eventually("the report names the shard's stream", || {
-        let report = String::from_utf8_lossy(&node.ctl(&["recover_shard", "0"]).stderr).into_owned();
-        stream = (0..SHARDS).map(|number| format!("s{number}")).find(|it| report.contains(&format!("'{it}'")));
-        stream.is_some()
-    });
-    let (stream, mut client) = (stream.expect("it is named"), StreamClient::open(node));
+    let (stream, mut client) = (name_in_shard(node, "s"), StreamClient::open(node));
     let query = Call::QueryOffset { reference: "app", stream: &stream };
     client.store_offset("app", &stream, 1000);
     assert_eq!(client.number(&query), 1000, "the node has received the offset");
@@ -149,6 +155,34 @@ fn an_offset_that_was_stored_during_the_outage_does_not_reach_the_recovered_stre
     publisher.publish("", &stream, "second");
     publisher.all_confirmed(1..=1);
     assert_eq!(StreamClient::open(node).code(&query), Code::NoOffset);
+}
+
+#[test]
+fn a_message_action_does_not_continue_in_a_recovered_queue() {
+    let mut cluster = Cluster::start_many(&vec![format!("{CONFIG}{WITH_API}"); 5], |_| ());
+    await_placement(cluster.node(0), "abcde", 3);
+    publish_to_all(cluster.node(0), 1, "first");
+    await_all_data(&cluster, 0, 5);
+    let mut found = None;
+    eventually("the queue's shard is listed", || {
+        found = shards(cluster.node(0)).into_iter().find(|shard| shard["queues"] == 1);
+        found.is_some()
+    });
+    let (shard, http) = (found.expect("it is listed"), Http::of(cluster.node(0)));
+    // The alarm pauses the action before its first page.
+    cluster.node(0).set_watermark(1);
+    eventually("the alarm is set", || !cluster.node(0).ctl(&["check_local_alarms"]).status.success());
+    let action = json!({"action": "move", "filter": {}, "to": {"exchange": "", "routing_key": "q0"}});
+    let answer = http.ask("POST", "/api/queues/%2F/q0/messages/actions", &action.to_string());
+    assert_eq!(answer.status / 100, 2, "{answer:?}");
+    let others = names(&shard["voters"]).into_iter().map(number_of).filter(|voter| *voter != 0);
+    others.take(2).for_each(|voter| cluster.kill(voter));
+    let (node, number) = (cluster.node(0), shard["shard"].to_string());
+    eventually("the shard is recovered", || node.ctl(&["recover_shard", &number, "--accept-loss"]).status.success());
+    node.set_watermark(1 << 30);
+    let has_failed = || http.get("/api/message-actions").to_string().contains("was recovered during the action");
+    eventually("the action fails", has_failed);
+    Wire::open(node).has_ready("q0", 1);
 }
 
 #[test]
