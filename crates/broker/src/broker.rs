@@ -110,7 +110,7 @@ impl Broker {
         // A node can have failed meanwhile.
         self.check_leaving().await?;
         let is_repeated = durable::is_leaving(dir);
-        let reasons = self.reasons_to_keep_data(&unrepaired);
+        let mut reasons = self.reasons_to_keep_data(&unrepaired);
         if let Err(error) = durable::begin_leaving(dir, &reasons) {
             if !is_repeated {
                 // The file can exist without its contents, for example on a full disk.
@@ -129,13 +129,18 @@ impl Broker {
                 return Err(error);
             }
         }
-        // The removal of another node can have been committed just before this one.
-        let current = self.reasons_to_keep_data(&unrepaired);
-        if current != reasons {
-            durable::begin_leaving(dir, &current).map_err(unwritable)?;
-        }
         let deadline = tokio::time::Instant::now() + LEAVE_TIMEOUT;
-        while self.node.membership().dismissal().is_none() && !self.has_released_all_others() {
+        loop {
+            let has_left = self.node.membership().dismissal().is_some() || self.has_released_all_others();
+            // Other nodes can leave at the same time.
+            let current = self.reasons_to_keep_data(&unrepaired);
+            if current != reasons {
+                durable::begin_leaving(dir, &current).map_err(unwritable)?;
+                reasons = current;
+            }
+            if has_left {
+                return Ok(());
+            }
             if tokio::time::Instant::now() >= deadline && !self.keeps_majority_of_shard() {
                 let needed = "this node's removal has begun and cannot be undone, but its data is still being replicated to the other \
                               nodes. Repeat reset until it succeeds";
@@ -143,7 +148,6 @@ impl Broker {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        Ok(())
     }
 
     /// Proposes this node's removal. The metadata leader can stop replicating to this node before it has sent the commit, so the

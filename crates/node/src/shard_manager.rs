@@ -90,10 +90,9 @@ impl ShardManager {
         }
     }
 
-    /// Whether this node is leaving its cluster, and can have the only intact copy of some data.
+    /// Whether this node is leaving its cluster. `reset` decides at its end whether the data can be the only intact copy.
     fn keeps_replicas(&self) -> bool {
-        let dir = self.shards.store().dir();
-        durable::is_leaving(dir) && !durable::reasons_to_keep_data(dir).is_ok_and(|reasons| reasons.is_empty())
+        durable::is_leaving(self.shards.store().dir())
     }
 
     /// Returns whether the step is done.
