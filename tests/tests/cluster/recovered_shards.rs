@@ -182,7 +182,8 @@ fn a_message_action_does_not_continue_in_a_recovered_queue() {
     node.set_watermark(1 << 30);
     let has_failed = || http.get("/api/message-actions").to_string().contains("was recovered during the action");
     eventually("the action fails", has_failed);
-    Wire::open(node).has_ready("q0", 1);
+    // The message stays beside its copy.
+    Wire::open(node).has_ready("q0", 2);
 }
 
 #[test]

@@ -145,6 +145,7 @@ impl Run<'_> {
         let wanted: Vec<Sequence> = messages.iter().map(sequence).collect();
         let picked = self.mover.pick(record, &wanted).await?;
         let picked = picked.ok_or_else(|| format!("exchange '{}' was deleted", record.name))?;
+        self.mover.check_epoch(record).await?;
         // An earlier leader may have routed a message that is due by now.
         let latest_ms = clock::latest_ms();
         messages.retain(|it| it.due_ms > latest_ms && picked.binary_search(&sequence(it)).is_ok());

@@ -112,7 +112,6 @@ impl Mover {
                 Some(Reply::Picked(picked)) => {
                     let picked: Vec<Sequence> = picked.iter().collect();
                     self.held = Some((self.node.shards().slot(record), queue, picked.clone()));
-                    self.check_epoch(record).await?;
                     return Ok(Some(picked));
                 }
                 Some(_) => {
@@ -272,7 +271,8 @@ impl Mover {
     }
 
     /// Fails if a queue's shard was recovered during the action. It can have given the selected sequence numbers to new messages.
-    async fn check_epoch(&self, record: &QueueRecord) -> Result<(), String> {
+    /// It also fails without the metadata's majority, because `recover_shard` may then replace the shard that has confirmed the copies.
+    pub(super) async fn check_epoch(&self, record: &QueueRecord) -> Result<(), String> {
         if !self.node.catch_up(node::ANSWER_PATIENCE).await {
             return Err(
                 "this node cannot reach the metadata leader; the remaining messages stay in their queue".to_owned()

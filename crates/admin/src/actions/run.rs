@@ -207,10 +207,7 @@ async fn carry_out(
             }
         }
     }
-    // Without the metadata's majority, `recover_shard` may replace the shard that has confirmed the copies.
-    if !node.catch_up(node::ANSWER_PATIENCE).await {
-        return Err("this node cannot reach the metadata leader; the remaining messages stay in their queue".to_owned());
-    }
+    mover.check_epoch(&record).await?;
     if !is_copy {
         mover.settle(&arrived).await?;
     }
