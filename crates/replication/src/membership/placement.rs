@@ -429,7 +429,8 @@ impl Membership {
         for member in members.into_iter().filter(|member| links.is_cut_off(*member, &counted)) {
             let since = self.lost.read().cut_off_at.get(&member).copied().unwrap_or(now);
             lost.cut_off_at.insert(member, since);
-            if lost.for_this_node.contains(&member) || now.saturating_sub(since) > timeout {
+            let is_down = lost.for_this_node.contains(&member) && !links.is_running(member);
+            if is_down || now.saturating_sub(since) > timeout {
                 lost.for_most_nodes.insert(member);
             }
         }

@@ -22,14 +22,15 @@ impl Links {
         })
     }
 
-    /// Whether a node is down, or fewer than half of the other running `members` can have a link to it.
+    /// Whether a node is down, or fewer than half of the other running `members` can have a link to it. With only one other member,
+    /// a broken link says nothing about either end.
     pub(crate) fn is_cut_off(&self, node: MemberId, members: &[MemberId]) -> bool {
         let others = || members.iter().filter(|other| **other != node && self.is_running(**other));
         let linked = others().filter(|other| self.may_be_linked(**other, node)).count();
-        !self.is_running(node) || linked * 2 < others().count()
+        !self.is_running(node) || (others().count() > 1 && linked * 2 < others().count())
     }
 
-    fn is_running(&self, node: MemberId) -> bool {
+    pub(crate) fn is_running(&self, node: MemberId) -> bool {
         self.0.contains_key(&node) || self.0.values().any(|links| links.contains(&node))
     }
 
@@ -60,6 +61,8 @@ mod tests {
         assert_eq!(cut_off(&[(a, vec![b, c]), (b, vec![]), (c, vec![])]), [d], "older releases report no links");
         assert_eq!(cut_off(&[(a, vec![])]), [b, c, d]);
         assert_eq!(cut_off(&[(a, vec![d]), (d, vec![a, b, c])]), [a], "b and c can have a link to each other");
+        let links = Links([(a, vec![d]), (b, vec![d]), (d, vec![a, b])].into());
+        assert!(!links.is_cut_off(a, &[a, b, c]), "c is down, and d does not count");
     }
 
     #[test]
