@@ -119,13 +119,17 @@ impl Rules {
         (0..=shards).map(GroupId).filter_map(assign).collect()
     }
 
-    /// The candidates for the metadata's votes. Shrunk nodes only fill them up to [`MIN_VOTERS`] running ones, so that they do not become the
-    /// majority when one other node is lost.
+    /// The candidates for the metadata's votes. Shrunk nodes are added only until the metadata tolerates as many failures as a shard, so
+    /// that they do not become the majority when one other node is lost.
     fn metadata_nodes(&self, active: &[MemberId], lost: &BTreeSet<MemberId>) -> Vec<MemberId> {
-        let (mut shrunk, mut nodes): (Vec<_>, Vec<_>) = active.iter().partition(|node| self.shrunk.contains(node));
-        let running = nodes.iter().filter(|node| !lost.contains(node)).count();
-        shrunk.sort_by_key(|node| lost.contains(node));
-        nodes.extend(shrunk.into_iter().take(MIN_VOTERS.saturating_sub(running)));
+        let needed = self.factor.unwrap_or(MIN_VOTERS).clamp(MIN_VOTERS, LARGE_CLUSTER_VOTERS);
+        let staying = Vec::from_iter(active.iter().copied().filter(|node| !self.shrunk.contains(node)));
+        if staying.len() == active.len() || staying.iter().filter(|node| !lost.contains(node)).count() >= needed {
+            return staying;
+        }
+        let mut nodes = active.to_vec();
+        nodes.sort_by_key(|node| (lost.contains(node), self.shrunk.contains(node)));
+        nodes.truncate(needed);
         nodes.sort_unstable();
         nodes
     }

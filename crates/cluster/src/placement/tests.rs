@@ -68,6 +68,10 @@ fn shrunk_nodes_vote_on_the_metadata_only_if_it_lacks_other_nodes() {
     assert_eq!(voters(7, &[4]), members(5..=7));
     assert_eq!(voters(6, &[4]), members([1, 5, 6]));
     assert_eq!(voters(6, &[1, 4, 5]), members([2, 3, 6]));
+    let five_voters = Rules { voters: Some(5), ..rules.clone() };
+    assert_eq!(assign(&five_voters, &members(1..=6), &[4])[0].voters, members([1, 5, 6]));
+    let five_replicas = Rules { factor: Some(5), ..rules.clone() };
+    assert_eq!(assign(&five_replicas, &members(1..=7), &[])[0].voters, members([1, 4, 5, 6, 7]));
 }
 
 #[test]
