@@ -8,7 +8,7 @@ use warrenmq_tests::cluster::{Cluster, free_address};
 use warrenmq_tests::methods::{exchange_declare, publish, queue_bind, queue_declare, table, text};
 use warrenmq_tests::{Node, Setup, Wire, With, delayed, eventually};
 
-use crate::scaling::{names, shards};
+use crate::scaling::{names, publish_to_all, shards};
 
 /// A durable queue with messages from 1 to `count`, which are confirmed.
 #[track_caller]
@@ -163,6 +163,24 @@ fn a_returning_node_gets_its_votes_back_while_another_one_stays_lost() {
     eventually("the remaining nodes vote alone", || have_voters(&cluster, 3));
     cluster.start_one(3);
     eventually("the returning node votes", || have_voters(&cluster, 4));
+}
+
+#[test]
+fn a_complete_replica_replaces_a_lost_voter_while_a_new_node_copies() {
+    let config = "cluster.lost_after = 3000\nmessage_log.file_size = 1MiB\n";
+    let mut cluster = Cluster::start_many(&vec![config.to_owned(); 4], |_| ());
+    are_complete(cluster.node(1), &["a", "b", "c", "d"]);
+    publish_to_all(cluster.node(1), 12, &"x".repeat(400_000));
+    cluster.kill(0);
+    cluster.lose_disk(0);
+    // No catch-up completes at this rate.
+    cluster.configure(0, "catch_up.max_rate = 1");
+    cluster.begin_to_start(0);
+    eventually("the complete replicas vote", || {
+        shards(cluster.node(1)).iter().all(|shard| names(&shard["voters"]) == ["b", "c", "d"])
+    });
+    cluster.kill(1);
+    publish_to_all(cluster.node(2), 12, "later");
 }
 
 #[test]

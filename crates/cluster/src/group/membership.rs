@@ -59,8 +59,7 @@ impl Group {
         keeps_leadership: impl Fn(MemberId) -> bool,
         lost: &BTreeSet<MemberId>,
     ) {
-        if !self.is_leader() || !self.leading || self.configuration_write.is_some() || self.raft.raft.has_pending_conf()
-        {
+        if !self.may_change_members() {
             return;
         }
         if self.configuration().is_joint() {
@@ -86,13 +85,8 @@ impl Group {
             return;
         }
         let to_promote: Vec<_> = voters.iter().filter(|member| configuration.learners.contains(member)).collect();
-        let committed = self.committed();
-        // A learner that has acknowledged nothing may be down, however short the log is.
-        let has_caught_up = |member: MemberId| {
-            self.matched(member).is_some_and(|matched| matched > 0 && matched + CAUGHT_UP >= committed)
-        };
         let has_quorum = Configuration::of_voters(voters.iter().copied()).quorum(&is_reachable);
-        if !has_quorum || !to_promote.iter().all(|member| is_reachable(**member) && has_caught_up(**member)) {
+        if !has_quorum || !to_promote.iter().all(|member| is_reachable(**member) && self.has_caught_up(**member)) {
             return;
         }
         let mut changes: Vec<_> = to_promote.iter().map(|member| MemberChange::Voter(**member)).collect();
@@ -124,5 +118,44 @@ impl Group {
         if !changes.is_empty() {
             let _ = self.change_members(&ConfigurationChange(changes));
         }
+    }
+
+    /// Gives the vote of an absent voter to a current learner, while [`Self::reconcile`] waits for a future voter to catch up. That
+    /// can take hours, in which one more failure would cost the majority. A voter is absent if it is unreachable, and `lost` or leaving.
+    pub(crate) fn substitute_absent_voter(
+        &mut self,
+        is_reachable: impl Fn(MemberId) -> bool,
+        may_vote: impl Fn(MemberId) -> bool,
+        lost: &BTreeSet<MemberId>,
+    ) {
+        let (Some(desired), configuration) = (&self.desired, self.configuration()) else { return };
+        let is_absent =
+            |voter: &&MemberId| !is_reachable(**voter) && (lost.contains(voter) || self.is_leaving(**voter));
+        let Some(&absent) = configuration.voters.iter().find(is_absent) else { return };
+        let is_current = |learner: MemberId| is_reachable(learner) && self.has_caught_up(learner);
+        let is_awaited =
+            |voter: &MemberId| configuration.learners.contains(voter) && !lost.contains(voter) && !is_current(*voter);
+        if !self.may_change_members() || configuration.is_joint() || !desired.voters.iter().any(is_awaited) {
+            return;
+        }
+        let mut replicas = desired.voters.iter().chain(&desired.learners).copied();
+        if let Some(learner) =
+            replicas.find(|it| configuration.learners.contains(it) && may_vote(*it) && is_current(*it))
+        {
+            let _ = self.change_members(&ConfigurationChange(vec![
+                MemberChange::Voter(learner),
+                MemberChange::Learner(absent),
+            ]));
+        }
+    }
+
+    /// Whether this node leads, and no other change is in progress.
+    fn may_change_members(&self) -> bool {
+        self.is_leader() && self.leading && self.configuration_write.is_none() && !self.raft.raft.has_pending_conf()
+    }
+
+    /// A learner that has acknowledged nothing may be down, however short the log is.
+    fn has_caught_up(&self, member: MemberId) -> bool {
+        self.matched(member).is_some_and(|matched| matched > 0 && matched + CAUGHT_UP >= self.committed())
     }
 }

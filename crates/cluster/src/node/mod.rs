@@ -506,8 +506,10 @@ impl Node {
             let is_linked =
                 |one, other| !self.missing_links.contains(&(one, other)) && !self.missing_links.contains(&(other, one));
             let keeps_leadership = |peer| self.peers.is_good(peer) && !self.clock_outliers.contains(&peer);
-            for group in self.groups.values_mut() {
-                group.get_mut().reconcile(can_commit, is_linked, keeps_leadership, &self.lost);
+            let may_vote = |member| !self.standbys.contains(&member) && !self.outgoing_nodes.contains(&member);
+            for group in self.groups.values_mut().map(Mutex::get_mut) {
+                group.reconcile(can_commit, is_linked, keeps_leadership, &self.lost);
+                group.substitute_absent_voter(can_commit, may_vote, &self.lost);
             }
             self.balance(now);
         }
