@@ -143,7 +143,7 @@ impl Broker {
             }
             if tokio::time::Instant::now() >= deadline && !self.keeps_majority_of_shard() {
                 let needed = "this node's removal has begun and cannot be undone, but its data is still being replicated to the other \
-                              nodes. Repeat reset until it succeeds";
+                              nodes. Start or forget the nodes that are down, if there are any. Repeat reset until it succeeds";
                 return Err(AdminError::Unavailable(needed.to_owned()));
             }
             tokio::time::sleep(POLL_INTERVAL).await;

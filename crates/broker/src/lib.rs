@@ -23,7 +23,7 @@ pub use node::{
 pub use replication::{
     Caller, ClusterSettings, CommandConnection, Credentials, DataLoss, Dismissal, FormerCluster, JoinError,
     LinkIdentity, LinkTls, MAX_ADDRESS_BYTES, QuorumError, RunningNode, StartError, asked_to_join, check_join,
-    running_nodes,
+    is_removed_according_to, running_nodes,
 };
 pub use runtime::abort_on_panic::before_abort;
 pub use runtime::memory;

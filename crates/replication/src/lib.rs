@@ -38,7 +38,9 @@ pub use link_tls::{LinkIdentity, LinkTls};
 pub use log_host::{Guest, LogHost, SentTo, Traffic};
 pub use membership::direct_request::request_directly;
 pub use membership::invitation::{Caller, asked_to_join};
-pub use membership::joining::{JoinError, RunningNode, check_join, join_cluster, member_among_peers, running_nodes};
+pub use membership::joining::{
+    JoinError, RunningNode, check_join, is_removed_according_to, join_cluster, member_among_peers, running_nodes,
+};
 pub use membership::quorum_check::{HealthyCluster, QuorumCheck, QuorumError, has_majority_without};
 pub use membership::stored_formation::{self, StoredFormation, store_joined};
 pub use membership::{ClusterNode, Dismissal, LogEnds, MAX_ADDRESS_BYTES, Membership, ShardMap};

@@ -198,6 +198,20 @@ fn a_node_that_only_one_peer_reaches_loses_its_votes() {
 }
 
 #[test]
+fn join_cluster_does_not_call_a_forgotten_node_a_member() {
+    let cluster = Cluster::start();
+    cluster.is_whole();
+    let node = cluster.node(2);
+    node.ctl_ok(&["stop_app"]);
+    assert!(node.ctl_ok(&["join_cluster", "a"]).contains("already a member"));
+    eventually("the node is removed", || cluster.node(0).ctl(&["forget_cluster_node", "c"]).status.success());
+    eventually("the command names the remedy", || {
+        let output = node.ctl(&["join_cluster", "a"]);
+        !output.status.success() && String::from_utf8_lossy(&output.stderr).contains("Run reset first")
+    });
+}
+
+#[test]
 fn a_reset_completes_if_its_node_misses_the_commit_of_its_removal() {
     let (cluster, links) = Cluster::start_with_proxies("", |_| ());
     fill(cluster.node(0), "q", 5);

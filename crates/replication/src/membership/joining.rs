@@ -106,6 +106,14 @@ pub async fn check_join(own: &ClusterSettings, address: &str) -> Result<(), Join
     find_cluster(own, address, CLOSED_PORT_TIMEOUT).await.map(drop)
 }
 
+/// Whether the node at `address` answers with a current list of members that lacks this node.
+pub async fn is_removed_according_to(own: &ClusterSettings, address: &str) -> bool {
+    let (Ok(credentials), Ok(local)) = (Credentials::load(own), temporary_identity(own)) else { return false };
+    let response = timeout(PEER_TIMEOUT, request_introduction(local, &credentials, address, &mut false)).await;
+    let Ok(Ok(Some(other))) = response else { return false };
+    other.has_data && !other.may_be_outdated && membership(&other.contacts, &own.name) != Some(true)
+}
+
 async fn find_cluster(
     own: &ClusterSettings,
     address: &str,

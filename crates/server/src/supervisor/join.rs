@@ -33,6 +33,12 @@ impl Supervisor {
             let State::Stopped(stored) = &mut *state else { return Err(Refused::Running) };
             self.complete_summary(stored).await?;
             if stored.is_in_cluster_of(target)? {
+                // A stopped node does not learn of `forget_cluster_node`.
+                if broker::is_removed_according_to(own, &address).await {
+                    return Err(Refused::Because(format!(
+                        "{target} does not list this node as a member any more. Run reset first"
+                    )));
+                }
                 return Ok(Done::Before);
             }
             stored.check_disposable()?;
