@@ -179,6 +179,9 @@ fn a_complete_replica_replaces_a_lost_voter_while_a_new_node_copies() {
     eventually("the complete replicas vote", || {
         shards(cluster.node(1)).iter().all(|shard| names(&shard["voters"]) == ["b", "c", "d"])
     });
+    // A joint configuration still needs the previous voters.
+    let is_dispensable = || cluster.node(1).ctl(&["check_if_node_is_quorum_critical"]).status.success();
+    eventually("the changes are complete", is_dispensable);
     cluster.kill(1);
     publish_to_all(cluster.node(2), 12, "later");
 }
