@@ -182,6 +182,7 @@ fn a_complete_replica_replaces_a_lost_voter_while_a_new_node_copies() {
     // A joint configuration still needs the previous voters.
     let is_dispensable = || cluster.node(1).ctl(&["check_if_node_is_quorum_critical"]).status.success();
     eventually("the changes are complete", is_dispensable);
+    eventually("the complete nodes are reported as such", || cluster.status(1).matches("has all data").count() == 3);
     cluster.kill(1);
     publish_to_all(cluster.node(2), 12, "later");
 }
