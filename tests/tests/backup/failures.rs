@@ -175,7 +175,7 @@ fn a_running_restore_fails_after_the_recovery_of_a_shard() {
     let ((source, path), cluster) = (node_with("", 300), partially_replicated_cluster());
     succeeds(backup(&source, &path, &[]));
     let node = cluster.node(0);
-    let output = through_proxy(node, &path, &[], |_| {
+    let (output, _) = try_through_proxy(node, &path, &[], |_| {
         let (number, voters) = shard_of_the_queue(node);
         voters
             .iter()
@@ -240,23 +240,35 @@ pub(crate) fn through_proxy(
     options: &[&str],
     meanwhile: impl FnOnce(&mut Child),
 ) -> Output {
+    let (output, copied) = try_through_proxy(target, path, options, meanwhile);
+    copied.expect("copied");
+    output
+}
+
+/// Like [`through_proxy`], and also returns whether the node has read the rest of the backup.
+fn try_through_proxy(
+    target: &Node,
+    path: &Path,
+    options: &[&str],
+    meanwhile: impl FnOnce(&mut Child),
+) -> (Output, io::Result<()>) {
     let proxy = tempfile::tempdir().expect("a directory");
     let listener = UnixListener::bind(proxy.path().join("ctl.sock")).expect("a socket");
     let mut child = command("restore", proxy.path(), path, options).stderr(Stdio::piped()).spawn().expect("it runs");
     let (client, _) = listener.accept().expect("the command connects");
     let node = UnixStream::connect(target.data_dir().join("ctl.sock")).expect("the node listens");
+    let mut copied = Ok(());
     std::thread::scope(|scope| {
         scope.spawn(|| io::copy(&mut &node, &mut &client));
         io::copy(&mut (&client).take(2_000_000), &mut &node).expect("copied");
         meanwhile(&mut child);
         if child.try_wait().expect("its status").is_none() {
-            // A node that has failed the restore closes the connection. The caller checks the command's result.
-            let _ = io::copy(&mut &client, &mut &node);
-            let _ = client.shutdown(Shutdown::Read);
+            // A node that has failed the restore closes the connection.
+            copied = io::copy(&mut &client, &mut &node).map(drop).inspect_err(|_| _ = client.shutdown(Shutdown::Read));
         }
         node.shutdown(Shutdown::Write).expect("a socket");
     });
-    child.wait_with_output().expect("it exits")
+    (child.wait_with_output().expect("it exits"), copied)
 }
 
 /// Kills a restore after its first 2 MB.
