@@ -188,6 +188,28 @@ fn a_complete_replica_replaces_a_lost_voter_while_a_new_node_copies() {
 }
 
 #[test]
+fn five_nodes_survive_a_third_failure_while_a_new_node_copies() {
+    let config = "cluster.lost_after = 3000\nmessage_log.file_size = 1MiB\n";
+    let mut cluster = Cluster::start_many(&vec![config.to_owned(); 5], |_| ());
+    are_complete(cluster.node(1), &["a", "b", "c", "d", "e"]);
+    publish_to_all(cluster.node(1), 12, &"x".repeat(400_000));
+    cluster.kill(0);
+    cluster.lose_disk(0);
+    // No catch-up completes at this rate.
+    cluster.configure(0, "catch_up.max_rate = 1");
+    cluster.begin_to_start(0);
+    eventually("the new node has joined", || cluster.status(4).contains("is catching up"));
+    cluster.kill(1);
+    eventually("only the complete replicas vote", || {
+        shards(cluster.node(4)).iter().all(|shard| names(&shard["voters"]) == ["c", "d", "e"])
+    });
+    let is_dispensable = || cluster.node(2).ctl(&["check_if_node_is_quorum_critical"]).status.success();
+    eventually("the changes are complete", is_dispensable);
+    cluster.kill(2);
+    publish_to_all(cluster.node(4), 12, "later");
+}
+
+#[test]
 fn a_node_that_only_one_peer_reaches_loses_its_votes() {
     /// Many leader changes would fit into this time.
     const STABLE_FOR: Duration = Duration::from_secs(3);

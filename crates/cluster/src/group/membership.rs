@@ -120,13 +120,15 @@ impl Group {
         }
     }
 
-    /// Gives the vote of an absent voter to a current learner, while [`Self::reconcile`] waits for a future voter to catch up. That
-    /// can take hours, in which one more failure would cost the majority. A voter is absent if it is unreachable, and `lost` or leaving.
-    pub(crate) fn substitute_absent_voter(
+    /// Demotes an absent voter while [`Self::reconcile`] waits for a future voter to catch up. That can take hours, in which one more
+    /// failure would cost the majority. A voter is absent if it is unreachable, and `lost` or leaving. A current learner takes its vote.
+    /// Without one, the group continues with fewer voters, but at least `min_voters`.
+    pub(crate) fn demote_absent_voter(
         &mut self,
         is_reachable: impl Fn(MemberId) -> bool,
         may_vote: impl Fn(MemberId) -> bool,
         lost: &BTreeSet<MemberId>,
+        min_voters: usize,
     ) {
         let (Some(desired), configuration) = (&self.desired, self.configuration()) else { return };
         let is_absent =
@@ -139,13 +141,10 @@ impl Group {
             return;
         }
         let mut replicas = desired.voters.iter().chain(&desired.learners).copied();
-        if let Some(learner) =
-            replicas.find(|it| configuration.learners.contains(it) && may_vote(*it) && is_current(*it))
-        {
-            let _ = self.change_members(&ConfigurationChange(vec![
-                MemberChange::Voter(learner),
-                MemberChange::Learner(absent),
-            ]));
+        let substitute = replicas.find(|it| configuration.learners.contains(it) && may_vote(*it) && is_current(*it));
+        if substitute.is_some() || configuration.voters.len() > min_voters {
+            let changes = substitute.map(MemberChange::Voter).into_iter().chain([MemberChange::Learner(absent)]);
+            let _ = self.change_members(&ConfigurationChange(changes.collect()));
         }
     }
 

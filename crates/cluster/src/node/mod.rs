@@ -30,6 +30,7 @@ use crate::{
     },
     input::Malformed,
     member::{Configuration, ConfigurationChange, MemberId},
+    placement::MIN_VOTERS,
     wire::{self, Outgoing, PeerMessage},
 };
 
@@ -155,6 +156,8 @@ pub struct Node {
     standbys: BTreeSet<MemberId>,
     /// See [`Node::set_lost`].
     lost: BTreeSet<MemberId>,
+    /// See [`Node::set_configured_voters`].
+    min_voters: usize,
     /// The start of the current pause between two leadership balancing steps.
     balanced_at: Duration,
     /// When this node last broadcast its status.
@@ -210,6 +213,7 @@ impl Node {
             clock_outliers: BTreeSet::new(),
             standbys: BTreeSet::new(),
             lost: BTreeSet::new(),
+            min_voters: MIN_VOTERS,
             balanced_at: now,
             status_sent_at: now,
             outreached_since: None,
@@ -477,6 +481,11 @@ impl Node {
         self.lost = lost;
     }
 
+    /// Sets the configured number of voters per group. `None`: a group with absent voters can shrink to [`MIN_VOTERS`].
+    pub fn set_configured_voters(&mut self, voters: Option<usize>) {
+        self.min_voters = voters.unwrap_or(MIN_VOTERS);
+    }
+
     /// Advances the timers. It must be called at [`Node::deadline`] or earlier.
     pub fn tick(&mut self, now: Duration) {
         let mut ticks = 0;
@@ -509,7 +518,7 @@ impl Node {
             let may_vote = |member| !self.standbys.contains(&member) && !self.outgoing_nodes.contains(&member);
             for group in self.groups.values_mut().map(Mutex::get_mut) {
                 group.reconcile(can_commit, is_linked, keeps_leadership, &self.lost);
-                group.substitute_absent_voter(can_commit, may_vote, &self.lost);
+                group.demote_absent_voter(can_commit, may_vote, &self.lost, self.min_voters);
             }
             self.balance(now);
         }

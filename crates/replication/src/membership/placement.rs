@@ -280,6 +280,7 @@ impl Membership {
         self.move_guard.update(&self.groups, &map, &needed);
         self.groups.with_node(|node, _| {
             node.set_lost(lost.for_this_node);
+            node.set_configured_voters(map.rules.voters);
             for (group, Assignment { voters, leader }) in self.groups.ids().zip(&map.assignments) {
                 let replicas = if group == METADATA { Some(metadata_replicas.clone()) } else { map.replicas(group) };
                 if let Some(replicas) = replicas {
