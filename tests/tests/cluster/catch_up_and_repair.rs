@@ -117,6 +117,42 @@ fn a_returning_node_receives_only_what_it_missed() {
 }
 
 #[test]
+fn an_outdated_catch_up_deletes_no_messages_that_arrived_through_the_log() {
+    // Only node a compacts its log.
+    let without_compaction = CONFIG.replace("budget = 2MiB", "budget = 1GiB");
+    let mut cluster = Cluster::start_many(&[CONFIG.to_owned(), without_compaction.clone(), without_compaction], |_| ());
+    let transfer = |cluster: &Cluster, to: &str| {
+        for name in NAMES {
+            eventually("the leadership moves", || {
+                cluster.node(1).ctl(&["transfer_leadership", name, to]).status.success()
+            });
+        }
+    };
+    declare(cluster.node(0));
+    cluster.is_whole();
+    transfer(&cluster, "a");
+    cluster.stop(2);
+    fill(cluster.node(0), 0..150);
+    await_compaction(cluster.node(0));
+    cluster.configure(2, "catch_up.max_rate = 100KiB");
+    cluster.start_one(2);
+    let remaining = |cluster: &Cluster| metric(cluster.node(2), "warrenmq_catch_up_remaining_bytes");
+    eventually("the catch-up begins", || remaining(&cluster) > 0);
+    transfer(&cluster, "b");
+    fill(cluster.node(1), 150..155);
+    eventually("node c has received the log", || cluster.status(1).matches("has all data").count() == 3);
+
+    let node = cluster.node(2);
+    node.ctl_ok(&["set_disk_free_limit", "1000000GB"]);
+    eventually("the catch-up ends, or runs short of space", || {
+        remaining(&cluster) == 0 || node.log().contains("deleting obsolete messages")
+    });
+    node.ctl_ok(&["set_disk_free_limit", "1MB"]);
+    transfer(&cluster, "c");
+    NAMES.into_iter().for_each(|name| assert_has_all(node, name, 155));
+}
+
+#[test]
 fn a_catch_up_does_not_reuse_the_messages_from_before_a_restore() {
     let mut cluster = Cluster::start_with(CONFIG);
     declare(cluster.node(0));

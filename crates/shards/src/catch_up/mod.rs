@@ -167,7 +167,8 @@ impl Transfers {
 
     /// Permits the deletion of data that `snapshot` no longer has. Returns `false` if that snapshot is no longer wanted. Blocks.
     fn record_deletion(&mut self, snapshot: SnapshotId, state: &ReplicaState) -> Result<bool, StorageError> {
-        if !self.is_fetching(snapshot) {
+        // Another leader can have sent the log instead. The snapshot lacks the messages of the entries after its index.
+        if !self.is_fetching(snapshot) || state.applied >= snapshot.index.0 {
             return Ok(false);
         }
         let store = state.context.store();
