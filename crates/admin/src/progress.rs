@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::MemberId;
+use cluster::{Configuration, MemberId};
 use replication::ShardMap;
 use serde_json::{Value, json};
 use storage::GroupId;
@@ -130,6 +130,22 @@ impl Admin {
             self.update_progress(&mut progress).await;
         }
         progress
+    }
+
+    /// Whether the other voters of one of this node's groups form a majority only together with a voter that is catching up.
+    pub async fn would_leave_lagging_majority(&mut self) -> bool {
+        let (progress, me) = (self.settled_progress().await, self.node.peers().me());
+        self.groups().any(|group| {
+            let mut others = self.node.membership().configuration(group).voters;
+            let is_voter = others.contains(&me);
+            others.retain(|voter| *voter != me);
+            let is_lagging = |voter: &MemberId| {
+                progress.responsive.contains(voter) && progress.has_reached_target(group, *voter) == Some(false)
+            };
+            is_voter
+                && others.iter().any(is_lagging)
+                && !Configuration::of_voters(others).quorum(|voter| progress.is_caught_up(group, voter))
+        })
     }
 
     /// The progress at this moment.

@@ -27,6 +27,8 @@ const REPAIR_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_REPAIR_WAIT: Duration = Duration::from_secs(600);
 /// How often it asks the other nodes meanwhile.
 const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(500);
+const CATCH_UP_IN_PROGRESS: &str = "another node is still receiving the cluster's data, so nothing was changed. Run start_app, and wait \
+                                    until cluster_status reports `has all data` for the running nodes";
 
 /// A node with its protocols and its administration.
 #[derive(Debug)]
@@ -205,6 +207,9 @@ impl Broker {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+        if !self.is_last_member() && self.admin().would_leave_lagging_majority().await {
+            return Err(AdminError::Unavailable(CATCH_UP_IN_PROGRESS.into()));
+        }
         self.admin().check_room_for_leaving().await
     }
 
@@ -256,10 +261,7 @@ impl Broker {
     /// Why the cluster cannot continue without this node yet.
     fn obstacle_to_leaving(&self) -> Option<&'static str> {
         if self.node.membership().has_joining_voter() {
-            Some(
-                "another node is still receiving the cluster's data, so nothing was changed. Run start_app, and wait until \
-                 cluster_status reports `has all data` for the running nodes",
-            )
+            Some(CATCH_UP_IN_PROGRESS)
         } else if self.has_majority_without_this_node() {
             None
         } else {

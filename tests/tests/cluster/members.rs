@@ -8,6 +8,7 @@ use warrenmq_tests::cluster::{Cluster, free_address};
 use warrenmq_tests::methods::{exchange_declare, publish, queue_bind, queue_declare, table, text};
 use warrenmq_tests::{Node, Setup, Wire, With, delayed, eventually};
 
+use crate::catch_up_and_repair as backlog;
 use crate::scaling::{names, publish_to_all, shards};
 
 /// A durable queue with messages from 1 to `count`, which are confirmed.
@@ -207,6 +208,39 @@ fn five_nodes_survive_a_third_failure_while_a_new_node_copies() {
     eventually("the changes are complete", is_dispensable);
     cluster.kill(2);
     publish_to_all(cluster.node(4), 12, "later");
+}
+
+/// Three nodes. Node c is a voter that needs a snapshot, and does not complete it.
+fn cluster_with_lagging_voter() -> Cluster {
+    let mut cluster = Cluster::start_with(backlog::CONFIG);
+    backlog::declare(cluster.node(1));
+    cluster.is_whole();
+    cluster.stop(2);
+    backlog::fill(cluster.node(1), 0..150);
+    (0..2).for_each(|number| backlog::await_compaction(cluster.node(number)));
+    cluster.configure(2, "catch_up.max_rate = 1KiB");
+    cluster.start_one(2);
+    eventually("the catch-up begins", || cluster.node(2).log().contains("receiving a snapshot"));
+    cluster
+}
+
+#[test]
+fn a_reset_is_refused_while_a_needed_voter_catches_up() {
+    let cluster = cluster_with_lagging_voter();
+    cluster.node(0).ctl_ok(&["stop_app"]);
+    let (_, error) = cluster.node(0).ctl_fails(&["reset"]);
+    assert!(error.contains("still receiving the cluster's data"), "{error}");
+    cluster.node(0).ctl_ok(&["start_app"]);
+    backlog::fill(cluster.node(1), 150..151);
+}
+
+#[test]
+fn a_forgotten_node_keeps_its_vote_while_a_needed_voter_catches_up() {
+    let cluster = cluster_with_lagging_voter();
+    cluster.node(0).ctl_ok(&["stop_app"]);
+    eventually("the node is removed", || cluster.node(1).ctl(&["forget_cluster_node", "a"]).status.success());
+    cluster.node(0).ctl_ok(&["start_app"]);
+    backlog::fill(cluster.node(1), 150..151);
 }
 
 #[test]

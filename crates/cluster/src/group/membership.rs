@@ -48,9 +48,9 @@ impl Group {
     /// When all future voters have caught up, one change promotes them, and demotes or removes the other members.
     ///
     /// A change needs a majority of the new voters to complete, and blocks the group until then. It is therefore proposed only if
-    /// `is_reachable` holds for that majority and for every learner that it promotes. A `lost` member stays a learner if enough other
+    /// that majority and every learner that it promotes are reachable and have caught up. A `lost` member stays a learner if enough other
     /// voters are desired, so that it does not block the change. The leader keeps its own vote until a voter can take over that
-    /// meets the same conditions. `is_linked` tells whether two peers reach each other. A voter for which `keeps_leadership` is false,
+    /// reaches the same members. `is_linked` tells whether two peers reach each other. A voter for which `keeps_leadership` is false,
     /// such as a drained one, would hand the group back before it can promote a learner.
     pub(crate) fn reconcile(
         &mut self,
@@ -65,7 +65,7 @@ impl Group {
         if self.configuration().is_joint() {
             // An outgoing voter can be elected. It transfers leadership first, so that the group avoids an election timeout.
             let is_outgoing = !self.configuration().voters.contains(&self.me);
-            if is_outgoing && let Some(transferee) = self.transferee(&is_reachable) {
+            if is_outgoing && let Some(transferee) = self.successor(&is_reachable, &keeps_leadership) {
                 self.transfer(transferee);
                 return;
             }
@@ -85,8 +85,9 @@ impl Group {
             return;
         }
         let to_promote: Vec<_> = voters.iter().filter(|member| configuration.learners.contains(member)).collect();
-        let has_quorum = Configuration::of_voters(voters.iter().copied()).quorum(&is_reachable);
-        if !has_quorum || !to_promote.iter().all(|member| is_reachable(**member) && self.has_caught_up(**member)) {
+        let is_current = |member| member == self.me || is_reachable(member) && self.has_caught_up(member);
+        let has_quorum = Configuration::of_voters(voters.iter().copied()).quorum(is_current);
+        if !has_quorum || !to_promote.iter().all(|member| is_current(**member)) {
             return;
         }
         let mut changes: Vec<_> = to_promote.iter().map(|member| MemberChange::Voter(**member)).collect();
@@ -108,7 +109,7 @@ impl Group {
                     && to_promote.iter().all(|it| reaches(**it) && keeps_leadership(member))
             };
             let is_successor = |member| voters.contains(&member) && is_reachable(member) && can_complete(member);
-            if let Some(transferee) = self.transferee(is_successor) {
+            if let Some(transferee) = self.successor(is_successor, &keeps_leadership) {
                 self.transfer(transferee);
                 return;
             }
@@ -122,18 +123,19 @@ impl Group {
 
     /// Demotes an absent voter while [`Self::reconcile`] waits for a future voter to catch up. That can take hours, in which one more
     /// failure would cost the majority. A voter is absent if it is unreachable, and `lost` or leaving. A current learner takes its vote.
-    /// Without one, the group continues with fewer voters, but at least `min_voters`.
+    /// Without one, only a `dispensable` voter is demoted, and at least [`MIN_VOTERS`] remain.
     pub(crate) fn demote_absent_voter(
         &mut self,
         is_reachable: impl Fn(MemberId) -> bool,
         may_vote: impl Fn(MemberId) -> bool,
         lost: &BTreeSet<MemberId>,
-        min_voters: usize,
+        dispensable: &BTreeSet<MemberId>,
     ) {
         let (Some(desired), configuration) = (&self.desired, self.configuration()) else { return };
         let is_absent =
             |voter: &&MemberId| !is_reachable(**voter) && (lost.contains(voter) || self.is_leaving(**voter));
-        let Some(&absent) = configuration.voters.iter().find(is_absent) else { return };
+        let all_absent = configuration.voters.iter().filter(is_absent);
+        let Some(&absent) = all_absent.min_by_key(|voter| !dispensable.contains(voter)) else { return };
         let is_current = |learner: MemberId| is_reachable(learner) && self.has_caught_up(learner);
         let is_awaited =
             |voter: &MemberId| configuration.learners.contains(voter) && !lost.contains(voter) && !is_current(*voter);
@@ -142,10 +144,19 @@ impl Group {
         }
         let mut replicas = desired.voters.iter().chain(&desired.learners).copied();
         let substitute = replicas.find(|it| configuration.learners.contains(it) && may_vote(*it) && is_current(*it));
-        if substitute.is_some() || configuration.voters.len() > min_voters {
+        if substitute.is_some() || dispensable.contains(&absent) && configuration.voters.len() > MIN_VOTERS {
             let changes = substitute.map(MemberChange::Voter).into_iter().chain([MemberChange::Learner(absent)]);
             let _ = self.change_members(&ConfigurationChange(changes.collect()));
         }
+    }
+
+    /// The voter that takes over from a leader that loses its vote. Those that would keep the leadership are preferred.
+    fn successor(
+        &self,
+        is_eligible: impl Fn(MemberId) -> bool,
+        keeps_leadership: impl Fn(MemberId) -> bool,
+    ) -> Option<MemberId> {
+        self.transferee(|voter| is_eligible(voter) && keeps_leadership(voter)).or_else(|| self.transferee(is_eligible))
     }
 
     /// Whether this node leads, and no other change is in progress.
@@ -153,8 +164,10 @@ impl Group {
         self.is_leader() && self.leading && self.configuration_write.is_none() && !self.raft.raft.has_pending_conf()
     }
 
-    /// A learner that has acknowledged nothing may be down, however short the log is.
+    /// A member that has acknowledged nothing may be down, however short the log is. One that lacks a compacted entry needs a snapshot.
     fn has_caught_up(&self, member: MemberId) -> bool {
-        self.matched(member).is_some_and(|matched| matched > 0 && matched + CAUGHT_UP >= self.committed())
+        let compacted = self.raft.raft.raft_log.first_index() - 1;
+        self.matched(member)
+            .is_some_and(|matched| matched >= compacted.max(1) && matched + CAUGHT_UP >= self.committed())
     }
 }

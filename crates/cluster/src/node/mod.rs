@@ -30,7 +30,6 @@ use crate::{
     },
     input::Malformed,
     member::{Configuration, ConfigurationChange, MemberId},
-    placement::MIN_VOTERS,
     wire::{self, Outgoing, PeerMessage},
 };
 
@@ -156,8 +155,8 @@ pub struct Node {
     standbys: BTreeSet<MemberId>,
     /// See [`Node::set_lost`].
     lost: BTreeSet<MemberId>,
-    /// See [`Node::set_configured_voters`].
-    min_voters: usize,
+    /// See [`Node::set_dispensable`].
+    dispensable: BTreeSet<MemberId>,
     /// The start of the current pause between two leadership balancing steps.
     balanced_at: Duration,
     /// When this node last broadcast its status.
@@ -213,7 +212,7 @@ impl Node {
             clock_outliers: BTreeSet::new(),
             standbys: BTreeSet::new(),
             lost: BTreeSet::new(),
-            min_voters: MIN_VOTERS,
+            dispensable: BTreeSet::new(),
             balanced_at: now,
             status_sent_at: now,
             outreached_since: None,
@@ -481,9 +480,9 @@ impl Node {
         self.lost = lost;
     }
 
-    /// Sets the configured number of voters per group. `None`: a group with absent voters can shrink to [`MIN_VOTERS`].
-    pub fn set_configured_voters(&mut self, voters: Option<usize>) {
-        self.min_voters = voters.unwrap_or(MIN_VOTERS);
+    /// Sets the members whose votes can lapse without a replacement, while they are absent and a future voter catches up.
+    pub fn set_dispensable(&mut self, members: BTreeSet<MemberId>) {
+        self.dispensable = members;
     }
 
     /// Advances the timers. It must be called at [`Node::deadline`] or earlier.
@@ -518,7 +517,7 @@ impl Node {
             let may_vote = |member| !self.standbys.contains(&member) && !self.outgoing_nodes.contains(&member);
             for group in self.groups.values_mut().map(Mutex::get_mut) {
                 group.reconcile(can_commit, is_linked, keeps_leadership, &self.lost);
-                group.demote_absent_voter(can_commit, may_vote, &self.lost, self.min_voters);
+                group.demote_absent_voter(can_commit, may_vote, &self.lost, &self.dispensable);
             }
             self.balance(now);
         }
@@ -725,12 +724,16 @@ impl Node {
         for (group, event) in &self.outputs.events {
             match event {
                 Event::SnapshotInstalled { index, .. } => installed.push((*group, *index)),
-                Event::Following { .. } | Event::Failed(_) => lost.push(*group),
+                Event::Following { leader, .. } => lost.push((*group, *leader)),
+                Event::Failed(_) => lost.push((*group, None)),
                 _ => {}
             }
         }
         installed.into_iter().for_each(|(group, index)| self.snapshot_installed(group, index, now));
-        lost.into_iter().for_each(|group| self.stop_sending(group));
+        for (group, leader) in lost {
+            self.stop_sending(group);
+            leader.into_iter().for_each(|leader| self.drop_offer_of_former_leader(group, leader));
+        }
         self.filter_wanted(now);
     }
 }

@@ -203,6 +203,16 @@ impl Node {
         self.transfers.sending.retain(|(of, _), _| *of != group);
     }
 
+    /// A group installs only the snapshot of its current leader. That leader may send log entries instead, which must not be applied
+    /// beside a transfer.
+    pub(super) fn drop_offer_of_former_leader(&mut self, group: GroupId, leader: MemberId) {
+        let Some(term) = self.group_mut(group).map(|it| it.term()) else { return };
+        let is_outdated = |it: &Receiving| it.snapshot.maker != leader && it.term < term && !it.installing;
+        if self.transfers.receiving.get(&group).is_some_and(is_outdated) {
+            self.drop_receiving(group);
+        }
+    }
+
     /// Drops an [`Event::SnapshotWanted`] if one is unanswered, or a snapshot is on offer.
     pub(super) fn filter_wanted(&mut self, now: Duration) {
         let (wanted, offers) = (&mut self.transfers.wanted, &self.transfers.offers);

@@ -278,9 +278,12 @@ impl Membership {
         needed.retain(|&member| self.may_be_in_shard(&map, member));
         let metadata_replicas = [&map.members[..], &needed].concat();
         self.move_guard.update(&self.groups, &map, &needed);
+        // A configured number of voters also sets the number of disks that a confirm covers.
+        let absent = lost.for_most_nodes.iter().copied().chain(self.removed_members());
+        let dispensable = absent.filter(|_| map.rules.voters.is_none()).collect();
         self.groups.with_node(|node, _| {
             node.set_lost(lost.for_this_node);
-            node.set_configured_voters(map.rules.voters);
+            node.set_dispensable(dispensable);
             for (group, Assignment { voters, leader }) in self.groups.ids().zip(&map.assignments) {
                 let replicas = if group == METADATA { Some(metadata_replicas.clone()) } else { map.replicas(group) };
                 if let Some(replicas) = replicas {
