@@ -235,6 +235,22 @@ fn a_snapshot_for_a_frozen_disk_does_not_keep_the_leader_from_freeing_space() {
 }
 
 #[test]
+fn missed_entries_are_not_throttled_while_the_other_follower_has_a_frozen_disk() {
+    let config = "catch_up.max_rate = 1KiB\n";
+    let Some((mut cluster, _directory, hanging)) = configured_with_bad_disk(config, "PF_HANG_SYNC") else { return };
+    let mut client = Wire::open(cluster.node(1));
+    client.call(queue_declare("q").with(|m| m.durable = true));
+    client.call(confirm::Select::default());
+    cluster.is_whole();
+    eventually("node b leads", || cluster.node(1).ctl(&["transfer_leadership", "q", "b"]).status.success());
+    cluster.stop(2);
+    (1..=40).for_each(|tag| _ = client.publish("", "q", "x".repeat(500_000)).all_confirmed(tag..=tag));
+    cluster.start_one(2);
+    fs::write(&hanging, "").expect("the test's own file");
+    client.publish("", "q", "needs node c").all_confirmed(41..=41);
+}
+
+#[test]
 fn a_reset_does_not_leave_a_majority_that_needs_a_frozen_disk() {
     let Some((mut cluster, _directory, hanging)) = with_bad_disk("PF_HANG_SYNC") else { return };
     let mut client = Wire::open(cluster.node(1));

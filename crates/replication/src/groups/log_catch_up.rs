@@ -156,8 +156,11 @@ impl Groups {
         let connected = self.peers.connected();
         let followers = view.matched.iter().filter(|(member, _)| connected.contains(member));
         let (current, behind): (Vec<_>, Vec<_>) = followers.partition(|(_, matched)| *matched >= view.committed);
-        let is_current =
-            |voter: MemberId| voter == self.peers.me() || current.iter().any(|(member, _)| *member == voter);
+        // The commit index stops with a follower whose disk is stalled or full, so that follower looks current.
+        let stalled = self.inspect(|node| node.stalled()).unwrap_or_default();
+        let is_current = |voter: MemberId| {
+            voter == self.peers.me() || current.iter().any(|(member, _)| *member == voter) && !stalled.contains(&voter)
+        };
         if view.configuration.quorum(is_current) {
             behind.iter().map(|(member, _)| *member).collect()
         } else {
