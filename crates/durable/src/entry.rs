@@ -212,6 +212,12 @@ impl Ops {
         }
     }
 
+    /// The size of the encoded ops.
+    #[must_use]
+    pub fn encoded_bytes(&self) -> usize {
+        self.bytes.len()
+    }
+
     /// Adds [`LogOp::Remove`].
     pub fn remove(&mut self, queue: QueueId, sequences: &Intervals) {
         self.bytes.push(REMOVE);

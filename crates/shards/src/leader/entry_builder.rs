@@ -10,6 +10,8 @@ use super::Environment;
 
 /// An entry with more bytes of messages accepts no further batch.
 const ENTRY_BYTES: usize = 256 * 1024;
+/// An entry with more bytes of ops accepts no further batch and no further annotations. Raft would refuse an oversized entry forever.
+const MAX_OPS_BYTES: usize = 8 << 20;
 /// A batch with this many bytes of messages gets an entry of its own, so that they are not copied.
 const UNCOPIED_BYTES: usize = 8 * 1024;
 /// The usual size of an encoded op. Reserving it with the message avoids a reallocation when the entry is closed.
@@ -81,7 +83,11 @@ impl EntryBuilder {
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.messages.len() > ENTRY_BYTES
+        self.messages.len() > ENTRY_BYTES || self.has_too_many_ops()
+    }
+
+    pub(super) fn has_too_many_ops(&self) -> bool {
+        self.ops.as_ref().is_some_and(|ops| ops.encoded_bytes() > MAX_OPS_BYTES)
     }
 
     /// Whether it has to be logged even if nothing is settled.

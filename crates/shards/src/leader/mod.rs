@@ -341,9 +341,7 @@ impl Leader {
         if !self.is_entry_due() && self.settlements.due_at_ms().is_none_or(|due| due > now_ms) {
             return;
         }
-        for (queue, journal) in self.settlements.take_journals() {
-            self.proposals.entry.ops(&cx.env).journal(queue, &journal);
-        }
+        self.proposals.add_journals(self.settlements.take_journals(), &cx.env);
         if self.replies.needs_entry() {
             // An entry is written even if nothing changed: its commit proves that this node was the leader.
             let ops = self.proposals.entry.ops(&cx.env);

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use cluster::{ProposeError, Proposed};
 use durable::BatchId;
 use inboxes::Payload;
-use queue::Batch;
+use queue::{Batch, Journal, QueueId};
 
 use super::Environment;
 use super::entry_builder::{EntryBuilder, is_entry_by_itself};
@@ -46,6 +46,18 @@ impl Proposals {
         if is_by_itself { self.close_entry(env) } else { self.last_closed() + 1 }
     }
 
+    /// Adds the changes of the queues. Annotations can fill several entries. All other changes are in the entry that stays open.
+    pub(super) fn add_journals(&mut self, mut journals: Vec<(QueueId, Journal)>, env: &impl Environment) {
+        for (queue, journal) in journals.iter_mut().filter(|(_, journal)| !journal.annotated.is_empty()) {
+            if self.entry.has_too_many_ops() {
+                self.close_entry(env);
+            }
+            let annotations = Journal { annotated: std::mem::take(&mut journal.annotated), ..Journal::default() };
+            self.entry.ops(env).journal(*queue, &annotations);
+        }
+        journals.iter().for_each(|(queue, journal)| self.entry.ops(env).journal(*queue, journal));
+    }
+
     /// Closes the open entry unless it is empty. Returns the number of the last closed entry.
     pub(super) fn close_entry(&mut self, env: &impl Environment) -> u64 {
         self.closed.extend(std::mem::take(&mut self.entry).finish(env));
@@ -64,5 +76,26 @@ impl Proposals {
         self.proposed.pop_front_if(|next| *next == position)?;
         self.last_committed += 1;
         Some(self.last_committed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use queue::{AnnotationRules, Annotations, Intervals, Sequence};
+
+    use super::*;
+    use crate::test_support::FakeNode;
+
+    #[test]
+    fn the_annotations_of_many_queues_are_split_into_bounded_entries() {
+        static RULES: AnnotationRules =
+            AnnotationRules { merge: |_, new| new.to_vec(), apply: |message, _| message.clone() };
+        let annotations = Annotations { bytes: vec![0; 5 << 20].into(), rules: &RULES };
+        let annotated = vec![(annotations, Intervals::one(Sequence(0)))];
+        let journal = |id| (QueueId(id), Journal { annotated: annotated.clone(), ..Journal::default() });
+        let (mut proposals, node) = (Proposals::default(), FakeNode::default());
+        proposals.add_journals((0..5).map(journal).collect(), &&node);
+        proposals.close_entry(&&node);
+        assert_eq!(Vec::from_iter(proposals.closed.iter().map(|entry| entry.ops.len() >> 20)), [10, 10, 5]);
     }
 }

@@ -24,6 +24,8 @@ const HAND_OVER_BYTES: usize = 32 * 1024;
 pub const OWN_BUFFER_BYTES: usize = 16 * 1024;
 /// A message this large becomes a log entry of its own. A smaller one costs less to copy than an entry does.
 const OWN_ENTRY_BYTES: usize = 48 * 1024;
+/// A batch ends after this many message copies. Each takes up to 10 bytes in an inter-node message and in a log entry, whose sizes are limited.
+const MAX_BATCH_TARGETS: usize = 1 << 20;
 /// A turn's buffer takes no further [`Record`] beyond this size, because it can become a single log entry. Only the trace copies of a
 /// transaction reach it.
 const MAX_TURN_BYTES: usize = 8 * 1024 * 1024;
@@ -307,6 +309,7 @@ impl Staging {
         let sole = self.stages.iter().filter(|stage| is_busy(stage)).count() == 1;
         let durable = self.stages.iter().skip(shards.table().memory_slots().len()).any(is_busy);
         let mut shared: Option<Bytes> = None;
+        let is_wide = self.extra_copies > MAX_BATCH_TARGETS as u64;
         for shard in 0..self.stages.len() {
             if !is_busy(&self.stages[shard]) {
                 continue;
@@ -327,8 +330,12 @@ impl Staging {
             };
             // A batch for another node is one inter-node message, whose size is limited. A transaction can exceed that limit.
             let is_durable = shards.table().is_durable(index);
-            if is_durable || (own_bytes > entry::ENTRY_BYTES && shards.table().is_remote(index)) {
-                let turn = if sole && own_bytes == 0 { Turn::Whole(&mut self.data) } else { Turn::Part(&self.data) };
+            if is_durable || ((own_bytes > entry::ENTRY_BYTES || is_wide) && shards.table().is_remote(index)) {
+                let turn = if sole && own_bytes == 0 && !is_wide {
+                    Turn::Whole(&mut self.data)
+                } else {
+                    Turn::Part(&self.data)
+                };
                 // A client that waits for its turn may be committing a transaction, which is split as little as possible.
                 let shares_from = if urgent && is_durable { usize::MAX } else { OWN_ENTRY_BYTES };
                 for DurableEntry { ops, copied, shared } in durable_entries(ops, turn, &own, shares_from) {
@@ -402,7 +409,7 @@ struct DurableEntry {
     shared: Option<Bytes>,
 }
 
-/// Splits ops into batches whose messages and annotations make log entries of a bounded size. A message in its own buffer is not copied if it has
+/// Splits ops into batches whose messages, targets and annotations make log entries of a bounded size. A message in its own buffer is not copied if it has
 /// at least `shares_from` bytes.
 fn durable_entries(ops: Vec<Op>, turn: Turn<'_>, own: &[Bytes], shares_from: usize) -> Vec<DurableEntry> {
     let data = match turn {
@@ -415,7 +422,7 @@ fn durable_entries(ops: Vec<Op>, turn: Turn<'_>, own: &[Bytes], shares_from: usi
         Turn::Part(data) => data,
     };
     let (mut entries, mut current) = (Vec::new(), DurableEntry::default());
-    let mut annotation_bytes = 0;
+    let (mut annotation_bytes, mut target_count) = (0, 0);
     for mut op in ops {
         if let Op::Annotate { annotations, .. } = &op {
             if annotation_bytes > entry::ENTRY_BYTES {
@@ -424,16 +431,20 @@ fn durable_entries(ops: Vec<Op>, turn: Turn<'_>, own: &[Bytes], shares_from: usi
             }
             annotation_bytes += annotations.bytes.len();
         }
-        if let Op::Enqueue(Enqueue { message, .. }) = &mut op {
+        if let Op::Enqueue(Enqueue { message, targets, .. }) = &mut op {
             let buffer = message.buffer.checked_sub(1).map(|index| &own[index as usize]);
             let bytes = &buffer.map_or(data, |buffer| buffer)[message.start as usize..][..message.len as usize];
             let shared = buffer.filter(|buffer| buffer.len() == bytes.len() && bytes.len() >= shares_from);
-            let is_full = shared.is_some() || current.copied.len() + bytes.len() > entry::ENTRY_BYTES;
+            let is_full = shared.is_some()
+                || current.copied.len() + bytes.len() > entry::ENTRY_BYTES
+                || target_count >= MAX_BATCH_TARGETS;
             if current.shared.is_some() || is_full && !current.copied.is_empty() {
                 let identity = current.ops.pop_if(|op| matches!(op, Op::Identify(_)));
                 entries.push(std::mem::take(&mut current));
                 current.ops.extend(identity);
+                target_count = 0;
             }
+            target_count += targets.as_slice().len();
             message.buffer = 0;
             message.start = u32::try_from(current.copied.len()).expect("entries are smaller than 4 GiB");
             match shared {
@@ -450,6 +461,15 @@ fn durable_entries(ops: Vec<Op>, turn: Turn<'_>, own: &[Bytes], shares_from: usi
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_wide_fan_out_is_split_into_bounded_entries() {
+        let targets = Targets::Many(vec![QueueId(1); MAX_BATCH_TARGETS / 4].into());
+        let message = MessageRef { buffer: 0, start: 0, len: 4, envelope_bytes: 2, properties_bytes: 2 };
+        let op = |_| Op::Enqueue(Enqueue { targets: targets.clone(), message, ttl_ms: 0, priority: None, publish: 0 });
+        let entries = durable_entries((0..10).map(op).collect(), Turn::Part(&[0; 4]), &[], usize::MAX);
+        assert_eq!(Vec::from_iter(entries.iter().map(|entry| entry.ops.len())), [4, 4, 2]);
+    }
 
     #[test]
     fn annotations_are_split_into_bounded_entries() {
