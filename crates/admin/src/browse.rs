@@ -146,6 +146,8 @@ pub struct Page {
     pub compressed: u64,
     /// The sequence numbers of the messages of a queue that were skipped because they are corrupt or unreadable.
     pub unreadable: Vec<u64>,
+    /// Changes when the sequence numbers can be reused: when the queue is declared again, or its shard or the cluster is recovered.
+    pub generation: String,
 }
 
 const STATES: [&str; 4] = ["ready", "unacked", "delayed", "dead_lettering"];
@@ -234,8 +236,11 @@ impl Admin {
         let question = Request::Browse(request).encode();
         for _ in 0..TRIES {
             let record = self.find_same_queue(vhost, &first)?;
+            // It precedes the read, so that no page has a later generation than its messages.
+            let epoch = record.location.shard().map_or(0, |shard| self.node.membership().epoch(shard));
+            let generation = format!("{:.8}-{}-{epoch}", self.cluster_id(), record.id.0);
             if record.kind == QueueKind::Stream {
-                return self.browse_stream(&record, browse).await;
+                return Ok(Page { generation, ..self.browse_stream(&record, browse).await? });
             }
             let page = match self.host_of(record.location) {
                 Some(host) => match self.browse_there(host, question.clone()).await {
@@ -245,7 +250,7 @@ impl Admin {
                 None => self.browse_here(&record, browse).await.ok(),
             };
             if let Some(page) = page {
-                return Ok(page);
+                return Ok(Page { generation, ..page });
             }
             tokio::time::sleep(RETRY_PAUSE).await;
         }
@@ -445,6 +450,7 @@ pub(crate) fn page_from_json(page: &Value) -> Option<Page> {
         end: number("end")?,
         compressed: number("compressed").unwrap_or(0),
         unreadable: page["unreadable"].as_array().into_iter().flatten().filter_map(Value::as_u64).collect(),
+        generation: String::new(),
     })
 }
 
@@ -470,8 +476,14 @@ mod tests {
         assert_eq!((&shown["payload"], &shown["payload_encoding"]), (&json!("/wA="), &json!("base64")));
         let cut = Browsed { payload: Bytes::from_static("aü".as_bytes()).slice(..2), ..message.clone() }.to_row();
         assert_eq!((&cut["payload"], &cut["truncated"]), (&json!("a"), &json!(true)), "a letter is whole or left out");
-        let page =
-            Page { messages: vec![message], next: Some(8), examined: 3, end: 20, compressed: 0, unreadable: vec![6] };
+        let page = Page {
+            messages: vec![message],
+            next: Some(8),
+            examined: 3,
+            end: 20,
+            unreadable: vec![6],
+            ..Page::default()
+        };
         let read = page_from_json(&page_to_json(&page)).expect("it is a page");
         assert_eq!(read.unreadable, [6]);
         assert_eq!((read.messages, read.next, read.examined, read.end), (page.messages, Some(8), 3, 20));

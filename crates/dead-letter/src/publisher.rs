@@ -346,6 +346,7 @@ impl DeadLetterPublisher {
         let is_rejected = |name: u64| refused.contains(&name) || refused.contains(&(name & !REASON_UNKNOWN));
         for sent in letters {
             let Sent { kind, due, is_at_least_once, name, is_incomplete, is_moved, keys, targets, .. } = sent;
+            let is_outdated = self.is_of_earlier_epoch(&due);
             let Letter { queue, sequence, reason, mut accepted_by, .. } = due.letter;
             let names = || targets.iter().map(|&(_, name)| name).chain([name]);
             let may_lack_space = |name: u64| name & REASON_UNKNOWN != 0 && refused.contains(&name);
@@ -355,7 +356,10 @@ impl DeadLetterPublisher {
             self.outlet.look_after_keys(keys, vhost.as_deref(), is_refused || is_incomplete);
             if is_incomplete || names().any(needs_retry) {
                 accepted_by.extend(targets.iter().filter(|(_, name)| !needs_retry(*name)).map(|(target, _)| target));
-                failed.entry(due.shard).or_default().push(FailedLetter { queue, sequence, accepted_by });
+                // A recovered queue can have given the sequence number to another letter.
+                if !is_outdated {
+                    failed.entry(due.shard).or_default().push(FailedLetter { queue, sequence, accepted_by });
+                }
             } else if !is_moved {
                 if let Some(kind) = kind {
                     self.counts.count(kind, is_at_least_once, reason);

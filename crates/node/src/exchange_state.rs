@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -45,8 +45,9 @@ pub(crate) struct ExchangeStateTransfer {
     responses: Semaphore,
     /// This node has requested the state at startup. From then on, it requests a resync after each event that can leave a gap.
     has_fetched: AtomicBool,
-    /// The index of the last loaded metadata snapshot. It is the upper bound for the declarations of the exchanges in that snapshot.
-    snapshot_index: AtomicU64,
+    /// State is ignored if its sender had not applied this metadata index. It is that of the last recovery of a shard, or that of the last
+    /// loaded snapshot, which is the upper bound for the declarations of the exchanges in that snapshot.
+    min_sender_index: Mutex<u64>,
     sessions: Mutex<BTreeMap<MemberId, Session>>,
 }
 
@@ -80,14 +81,22 @@ impl ExchangeStateTransfer {
         Self {
             responses: Semaphore::new(0),
             has_fetched: AtomicBool::new(false),
-            snapshot_index: AtomicU64::new(0),
+            min_sender_index: Mutex::new(0),
             sessions: Mutex::default(),
         }
     }
 
     /// Records the index of a metadata snapshot. Call it before state can be merged into the snapshot's exchanges.
     pub(crate) fn set_snapshot_index(&self, index: u64) {
-        self.snapshot_index.store(index, Ordering::SeqCst);
+        *self.min_sender_index.lock() = index;
+    }
+
+    /// Forgets the deduplication keys when a shard is recovered. The recovery can have lost their messages, and the exchanges would
+    /// confirm and drop the republished copies. Call it before `index` is published as applied.
+    pub(crate) fn forget_keys(&self, index: u64, shards: &Shards) {
+        *self.min_sender_index.lock() = index;
+        shards.directory().vhosts().iter().for_each(|vhost| vhost.read().forget_deduplication_keys());
+        self.resync(shards.peers());
     }
 
     /// Requests the state from all connected nodes, and waits for their responses.
@@ -174,10 +183,12 @@ impl ExchangeStateTransfer {
     /// Merges state that the sender read after it had applied `index_before_read`. If the exchange may have been declared later, ignores
     /// the state and returns the index that the sender must apply first.
     fn merge(&self, shards: &Shards, vhost: &str, state: &ExchangeState, index_before_read: u64) -> Option<u64> {
+        // The lock is held during the merge, so that `forget_keys` removes whatever has passed the previous index.
+        let min_sender_index = self.min_sender_index.lock();
         let vhost = shards.directory().vhost(vhost)?;
         let topology = vhost.read();
         let declared_index = topology.find_exchange(&state.exchange)?.declared_index;
-        let required_index = declared_index.max(self.snapshot_index.load(Ordering::SeqCst));
+        let required_index = declared_index.max(*min_sender_index);
         if index_before_read < required_index {
             return Some(required_index);
         }

@@ -371,11 +371,15 @@ impl ReplicatedMetadata {
             GroupEvent::Committed { entries, up_to } => {
                 self.shards.metadata().set_propagating(true);
                 self.compaction.applied(entries.iter().map(|entry| entry.payload.len()).sum());
+                let recoveries = self.placement.stored.completed_recoveries();
                 for entry in entries {
                     self.apply_entry(entry.index, &entry.payload);
                 }
                 if self.placement.is_stale {
                     self.apply_placement();
+                }
+                if self.placement.stored.completed_recoveries() > recoveries {
+                    self.exchange_states.forget_keys(up_to.0, &self.shards);
                 }
                 self.state.applied = up_to;
                 self.shards.directory().set_metadata_applied(up_to.0);

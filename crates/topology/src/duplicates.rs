@@ -198,6 +198,14 @@ impl Seen {
         }
     }
 
+    /// Removes the keys whose messages are stored.
+    pub(super) fn forget_stored(&self) {
+        let mut keys = self.keys.lock();
+        let stored = keys.live.iter().filter(|(_, seen)| seen.original.is_none());
+        let stored: Vec<Key> = stored.map(|(key, _)| Arc::clone(key)).collect();
+        stored.iter().for_each(|key| keys.remove(key));
+    }
+
     /// Reads the next page of the keys whose messages are stored.
     pub(super) fn read(&self, cursor: &mut StateCursor, budget: &mut usize) -> ExchangeState {
         let (now, keys, is_resync) = ((self.clock)(), self.keys.lock(), cursor.is_resync);

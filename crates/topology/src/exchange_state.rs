@@ -122,6 +122,11 @@ impl Topology {
         }
     }
 
+    /// Empties the caches of the deduplication exchanges, except for the keys of messages in flight.
+    pub fn forget_deduplication_keys(&self) {
+        self.exchanges().filter_map(|exchange| exchange.seen.as_ref()).for_each(|seen| seen.forget_stored());
+    }
+
     /// The names of the exchanges that have replicated state.
     pub fn stateful_exchanges(&self) -> Vec<Arc<str>> {
         let stateful = self.exchanges().filter(|it| it.seen.is_some() || it.history.is_some());

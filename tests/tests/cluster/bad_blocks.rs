@@ -215,6 +215,8 @@ fn a_move_on_a_single_node_reports_a_corrupt_message() {
     let (path, offset) = locate(&node.data_dir().join("segments"), ".segment", 17);
     flip(&path, offset);
     Wire::open(node).call(queue_declare("new").with(|m| m.durable = true));
+    let listing = node.ctl_ok(&["-q", "browse_messages", "queue", "sequence", "state", "--from", "17", "--count", "1"]);
+    assert!(listing.contains("17\tunreadable"), "{listing}");
     let report = node.ctl_ok(&["move_messages", "queue", "new"]);
     assert!(report.contains("message 17: the message is corrupt"), "{report}");
 }

@@ -3,13 +3,13 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use amq_protocol::protocol::confirm;
+use amq_protocol::protocol::{BasicProperties, confirm};
 use serde_json::{Value, json};
 use stream_protocol::Code;
 use stream_protocol::request::{Call, Request};
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::http::{Http, WITH_API};
-use warrenmq_tests::methods::{queue_declare, table, text};
+use warrenmq_tests::methods::{exchange_declare, publish, queue_bind, queue_declare, table, text};
 use warrenmq_tests::node::binary;
 use warrenmq_tests::stream::{StreamClient, WITH_STREAMS};
 use warrenmq_tests::{Node, Wire, With, eventually};
@@ -54,6 +54,11 @@ fn publish_to_streams(node: &Node, body: &str) {
 /// Recovers shard 0 from a voter that has missed the message "second". Returns the number of a node that kept running,
 /// and a queue of the shard.
 fn recover_from_outdated_voter(cluster: &mut Cluster, voters: &[usize]) -> (usize, String) {
+    recover_after(cluster, voters, |_| ())
+}
+
+/// Like [`recover_from_outdated_voter`]. `prepare` runs before the message "second" is published.
+fn recover_after(cluster: &mut Cluster, voters: &[usize], prepare: impl FnOnce(&mut Cluster)) -> (usize, String) {
     let observer = (0..5).find(|node| !voters.contains(node)).expect("two nodes have no replica");
     let publish = |node: &Node, body| {
         publish_to_all(node, SHARDS, body);
@@ -64,6 +69,8 @@ fn recover_from_outdated_voter(cluster: &mut Cluster, voters: &[usize]) -> (usiz
     publish(cluster.node(observer), "first");
     (0..SHARDS).for_each(|number| assert_eq!(client.take_text(&format!("q{number}")).as_deref(), Some("consumed")));
     client.close();
+    await_all_data(cluster, observer, 6);
+    prepare(cluster);
     await_all_data(cluster, observer, 6);
     cluster.stop(voters[2]);
     publish(cluster.node(observer), "second");
@@ -106,7 +113,13 @@ fn await_discard(node: &Node) {
 #[test]
 fn former_replicas_and_a_standby_save_the_messages_that_a_recovery_has_given_up() {
     let (mut cluster, voters) = start();
-    let (observer, _) = recover_from_outdated_voter(&mut cluster, &voters);
+    // A killed node may not have stored that the removal of "consumed" is committed, and would then save that message too.
+    let (observer, _) = recover_after(&mut cluster, &voters, |cluster| {
+        for node in [voters[0], voters[1], STANDBY] {
+            cluster.stop(node);
+            cluster.start_one(node);
+        }
+    });
     cluster.start_missing();
     await_placement(cluster.node(observer), "abcde", 3);
     await_all_data(&cluster, observer, 6);
@@ -184,6 +197,55 @@ fn a_message_action_does_not_continue_in_a_recovered_queue() {
     eventually("the action fails", has_failed);
     // The message stays beside its copy.
     Wire::open(node).has_ready("q0", 2);
+}
+
+#[test]
+fn a_recovery_invalidates_deduplication_keys_and_selections() {
+    let (mut cluster, voters) = start();
+    let observer = (0..5).find(|node| !voters.contains(node)).expect("two nodes have no replica");
+    let queues = Vec::from_iter((0..SHARDS).map(|number| format!("q{number}")));
+    let publish_once = |node: &Node| {
+        let mut client = Wire::open(node);
+        client.call(confirm::Select::default());
+        let properties = BasicProperties::default().with_headers(table([("x-deduplication-header", text("key"))]));
+        client.publish_with(publish("once", ""), properties, "order");
+        client.all_confirmed(1..=1);
+    };
+    let generation = |node: &Node, queue: &str| {
+        let listing = node.ctl_ok(&["-q", "browse_messages", queue, "generation", "--count", "1"]);
+        listing.lines().last().expect("the queue has a message").to_owned()
+    };
+    publish_to_all(cluster.node(observer), SHARDS, "first");
+    let mut client = Wire::open(cluster.node(observer));
+    let arguments = table([("x-cache-size", 9.into())]);
+    client.call(
+        exchange_declare("once", "x-message-deduplication").with(|m| (m.durable, m.arguments) = (true, arguments)),
+    );
+    queues.iter().for_each(|queue| _ = client.call(queue_bind(queue, "once", "")));
+    await_all_data(&cluster, observer, 6);
+    cluster.kill(STANDBY);
+    cluster.stop(voters[2]);
+    publish_once(cluster.node(observer));
+    let before = Vec::from_iter(queues.iter().map(|queue| generation(cluster.node(observer), queue)));
+    voters[..2].iter().for_each(|node| cluster.kill(*node));
+    cluster.start_one(voters[2]);
+    let node = cluster.node(observer);
+    let queue = name_in_shard(node, "q");
+    eventually("the shard is recovered", || node.ctl(&["recover_shard", "0", "--accept-loss"]).status.success());
+    client.has_ready(&queue, 1);
+
+    // The other shards of the killed nodes must not delay the confirm.
+    for other in queues.iter().filter(|other| **other != queue) {
+        let (queue, exchange) = (other.as_str().into(), "once".into());
+        client.call(amq_protocol::protocol::queue::Unbind { queue, exchange, ..Default::default() });
+    }
+    publish_once(node);
+    client.has_ready(&queue, 2);
+
+    let stale = &before[queues.iter().position(|it| *it == queue).expect("it is listed")];
+    let report = node.ctl_ok(&["delete_messages", &queue, "--sequences", "1", "--generation", stale]);
+    assert!(report.contains("browse it again"), "{report}");
+    client.has_ready(&queue, 2);
 }
 
 #[test]

@@ -85,6 +85,31 @@ fn messages_are_seen_as_they_are_and_stay_as_they_were() {
 }
 
 #[test]
+fn a_selection_does_not_apply_to_a_queue_that_was_declared_again() {
+    let node = Node::start_with(WITH_API);
+    let (http, mut client) = (Http::of(&node), Wire::open(&node));
+    let mut declare = |body: &str| {
+        client.call(queue_declare("q").with(|m| m.durable = true));
+        client.publish("", "q", body).has_ready("q", 1);
+        browse(&http, "q", "")["generation"].clone()
+    };
+    let delete = |generation: &Value| {
+        let body = json!({"action": "delete", "sequences": [0], "generation": generation});
+        let started = http.ask("POST", "/api/queues/%2F/q/messages/actions", &body.to_string());
+        assert_eq!(started.status / 100, 2, "{started:?}");
+        eventually("the action ends", || !http.get("/api/message-actions").to_string().contains("\"running\""));
+    };
+    let old = declare("old");
+    node.ctl_ok(&["delete_queue", "q"]);
+    let new = declare("new");
+    delete(&old);
+    assert_eq!(payloads(&browse(&http, "q", "")), ["new"]);
+    assert!(http.get("/api/message-actions").to_string().contains("browse it again"));
+    delete(&new);
+    assert!(payloads(&browse(&http, "q", "")).is_empty());
+}
+
+#[test]
 fn a_backlog_that_is_on_disk_only_is_walked_page_by_page_while_a_consumer_drains_it() {
     // Bodies do not stay in memory.
     let node = Node::start_with(&format!("{WITH_API}body_budget.absolute = 0\n"));

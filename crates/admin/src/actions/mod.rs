@@ -86,6 +86,8 @@ pub struct NewAction {
     pub deed: Deed,
     /// With which messages.
     pub chosen: Chosen,
+    /// The action fails if this differs from the queue's [generation](crate::Page::generation).
+    pub generation: Option<String>,
     /// Nothing is done: it only says what would be.
     pub is_trial: bool,
     /// In whose name messages are published; an operator at the node needs none.
@@ -237,7 +239,7 @@ impl Action {
 
     /// As the API shows it.
     pub(crate) fn to_json(&self, node: &str) -> Value {
-        let NewAction { vhost, queue, deed, chosen, is_trial, user } = &self.wanted;
+        let NewAction { vhost, queue, deed, chosen, is_trial, user, .. } = &self.wanted;
         let progress = self.progress.lock();
         let failed: Vec<Value> = progress
             .failures

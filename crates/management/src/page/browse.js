@@ -43,7 +43,7 @@ export function filterOf({ query }) {
   return Object.fromEntries(names.map((name) => [name, TIMES.includes(name) ? toMs(query[name]) : query[name]]));
 }
 
-/** @typedef {{of: string, rows: any[], next: number | string | null, examined: number, isLoading: boolean, problem: string, chosen: Set<string>, actions: any[]}} Look */
+/** @typedef {{of: string, rows: any[], next: number | string | null, examined: number, isLoading: boolean, problem: string, chosen: Set<string>, generation?: string, unreadable: number, actions: any[]}} Look */
 
 /** @param {Screen} screen @param {{from?: number | string}} [options] from: goes on there */
 export async function look(screen, { from } = {}) {
@@ -59,6 +59,8 @@ export async function look(screen, { from } = {}) {
     isLoading: true,
     problem: '',
     chosen: before?.of === of ? before.chosen : new Set(),
+    generation: before?.generation,
+    unreadable: from === undefined ? 0 : (before?.unreadable ?? 0),
     actions: before?.actions ?? [],
   };
   screen.state.look = now;
@@ -71,7 +73,10 @@ export async function look(screen, { from } = {}) {
       { ...filterOf(screen), from, count: MANY, payload_bytes: EXCERPT },
       screen.signal,
     );
+    // The sequence numbers of another generation belong to other messages.
+    if (found.generation !== now.generation) [now.rows, now.chosen, now.generation] = [[], new Set(), found.generation];
     now.rows = [...now.rows, ...found.messages];
+    now.unreadable += found.unreadable?.length ?? 0;
     now.next = found.next;
     now.examined += found.examined;
   } catch (error) {
@@ -181,9 +186,9 @@ export function browse(screen) {
     queueMicrotask(() => look(screen));
     if (!found) return filters(screen);
   }
-  const { rows, next, isLoading, problem, chosen, examined } = found;
+  const { rows, next, isLoading, problem, chosen, examined, generation, unreadable } = found;
   const isFiltered = Object.keys(filterOf(screen)).length > 0;
-  const target = chosen.size ? { sequences: [...chosen].map(Number) } : { filter: filterOf(screen) };
+  const target = chosen.size ? { sequences: [...chosen].map(Number), generation } : { filter: filterOf(screen) };
   const whose = chosen.size ? many(chosen.size, 'selected message') : isFiltered ? 'all matching messages' : 'all messages';
   const { mayAct } = screen.state;
   const act = (/** @type {'move' | 'copy' | 'delete' | 'return'} */ action) => async () => {
@@ -218,6 +223,8 @@ export function browse(screen) {
               mayAct && button('Delete …', act('delete'), { class: 'danger' }),
             ),
           ),
+          unreadable > 0 &&
+            h('p', { class: 'banner', role: 'alert' }, `The list omits ${many(unreadable, 'message')} that the node cannot read. See Problems.`),
           running(screen, found),
           table({
             label: 'Messages',

@@ -42,7 +42,8 @@ pub(crate) async fn list(call: &mut Call) -> Outcome {
     call.check_not_exclusive(&vhost, &queue)?;
     let page = call.admin.browse(&vhost, &queue, &browse).await?;
     let messages: Vec<Value> = page.messages.iter().map(|message| message.to_row().into()).collect();
-    let mut answer = json!({"messages": messages, "next": page.next, "examined": page.examined, "end": page.end});
+    let mut answer = json!({"messages": messages, "next": page.next, "examined": page.examined, "end": page.end,
+        "generation": page.generation});
     if let Some((first, _)) = offsets {
         answer["first"] = first.into();
         answer["compressed"] = page.compressed.into();

@@ -65,6 +65,7 @@ pub(crate) async fn act(call: &mut Call) -> Outcome {
         queue: exchange,
         deed: deed.map_err(Failure::bad_request)?,
         chosen: Chosen::Delayed(Box::new(filter.map_err(Failure::bad_request)?)),
+        generation: None,
         is_trial: boolean(&fields, "dry_run", false)?,
         user: Some(call.user()?.clone()),
     };

@@ -16,7 +16,7 @@ pub(crate) async fn post(call: &mut Call) -> Outcome {
     }
     call.check_not_exclusive(&vhost, &queue)?;
     let fields = call.fields_with(&["action"])?;
-    let known = ["action", "sequences", "filter", "to", "dry_run", "vhost", "name"];
+    let known = ["action", "sequences", "filter", "generation", "to", "dry_run", "vhost", "name"];
     if let Some(unknown) = fields.keys().find(|name| !known.contains(&name.as_str())) {
         return Err(Failure::bad_request(format!("{unknown}: unknown field")));
     }
@@ -25,6 +25,10 @@ pub(crate) async fn post(call: &mut Call) -> Outcome {
         queue,
         deed: deed(&fields)?,
         chosen: chosen(&fields)?,
+        generation: fields
+            .contains_key("generation")
+            .then(|| text(&fields, "generation").map(str::to_owned))
+            .transpose()?,
         is_trial: boolean(&fields, "dry_run", false)?,
         user: Some(call.user()?.clone()),
     };

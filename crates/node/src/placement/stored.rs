@@ -112,6 +112,11 @@ impl StoredPlacement {
         self.shards.keys().next_back().and_then(|group| group_shard(*group)).map_or(0, |shard| shard.0 + 1)
     }
 
+    /// The number of forced recoveries of all shards.
+    pub(crate) fn completed_recoveries(&self) -> u64 {
+        self.shards.values().map(|record| record.epoch).sum()
+    }
+
     /// The changes that remove all nodes from the records. Each record keeps its epoch.
     pub(crate) fn clear_node_lists(&self) -> Vec<AdminOp> {
         let clear = |(group, record): (&GroupId, &ShardRecord)| {

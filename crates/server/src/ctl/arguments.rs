@@ -54,6 +54,7 @@ const WITH_VALUE: &[(&str, &str)] = &[
     ("--from", "from"),
     ("--to", "to"),
     ("--sequences", "sequences"),
+    ("--generation", "generation"),
     ("--to-exchange", "to-exchange"),
     ("--to-routing-key", "to-routing-key"),
     ("--count", "count"),

@@ -14,7 +14,7 @@ const ACTION_COLUMNS: &[&str] =
     &["id", "state", "action", "vhost", "exchange", "matched", "done", "failed_count", "reason"];
 
 pub(super) async fn answer(admin: &mut Admin, request: &Request) -> Result<Answer, Refusal> {
-    if let Some(name) = ["sequences", "from"].into_iter().find(|name| request.option(name).is_some()) {
+    if let Some(name) = ["sequences", "generation", "from"].into_iter().find(|name| request.option(name).is_some()) {
         return Err(usage(format!("--{name}: delayed messages have no sequence numbers")));
     }
     let conditions = conditions(request);
@@ -36,6 +36,7 @@ pub(super) async fn answer(admin: &mut Admin, request: &Request) -> Result<Answe
         queue: request.argument(0)?.to_owned(),
         deed,
         chosen: Chosen::Delayed(Box::new(filter)),
+        generation: None,
         is_trial: request.has("dry-run"),
         user: None,
     };

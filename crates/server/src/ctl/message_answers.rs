@@ -21,6 +21,8 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(200);
 const FINDS: usize = 20;
 /// Columns that are shown if none are named.
 const COLUMNS: &[&str] = &["sequence", "state", "timestamp", "exchange", "routing_key", "payload_bytes", "payload"];
+/// The column for the queue's generation, which `--generation` takes.
+const GENERATION: &str = "generation";
 
 /// Answers a request.
 ///
@@ -103,6 +105,7 @@ async fn act(admin: &mut Admin, request: &Request) -> Result<Answer, Refusal> {
         queue: request.argument(0)?.to_owned(),
         deed,
         chosen,
+        generation: request.option("generation").map(str::to_owned),
         is_trial: request.has("dry-run"),
         user: None,
     };
@@ -190,7 +193,7 @@ async fn browse(admin: &mut Admin, request: &Request) -> Result<Answer, Refusal>
     let (vhost, queue) = (request.vhost(), request.argument(0)?);
     let mut columns: Vec<&str> = request.arguments[1..].iter().flat_map(|word| word.split(',')).collect();
     columns.retain(|column| !column.is_empty());
-    if let Some(unknown) = columns.iter().find(|column| !Browsed::FIELDS.contains(column)) {
+    if let Some(unknown) = columns.iter().find(|column| !Browsed::FIELDS.contains(column) && **column != GENERATION) {
         return Err(usage(format!("Info key(s) {unknown} are not supported")));
     }
     let columns = if columns.is_empty() { COLUMNS } else { &columns };
@@ -204,9 +207,15 @@ async fn browse(admin: &mut Admin, request: &Request) -> Result<Answer, Refusal>
     // A page may end without having found anything: what is looked for may be far behind.
     while wanted.count > 0 && bytes < MAX_PAGE_BYTES && began.elapsed() < COMMAND_TIMEOUT {
         let page = admin.browse(vhost, queue, &wanted).await?;
-        wanted.count -= page.messages.len();
         bytes += page.messages.iter().map(|message| message.properties.len() + message.payload.len()).sum::<usize>();
-        rows.extend(page.messages.iter().map(Browsed::to_row));
+        let unreadable = page.unreadable.iter().map(|sequence| json!({"sequence": sequence, "state": "unreadable"}));
+        let mut found: Vec<Row> =
+            page.messages.iter().map(Browsed::to_row).chain(self::rows(unreadable.collect())).collect();
+        found.sort_by_key(|row| row.get("sequence").and_then(Value::as_u64));
+        found.truncate(wanted.count);
+        wanted.count -= found.len();
+        found.iter_mut().for_each(|row| _ = row.insert(GENERATION.to_owned(), page.generation.as_str().into()));
+        rows.extend(found);
         let Some(next) = page.next else { break };
         wanted.from = next;
     }

@@ -42,7 +42,7 @@ const MESSAGES: &[Command] = &[
     ),
     command(
         "move_messages",
-        "[-p <vhost>] <queue> [<other queue> | --to-exchange <exchange> [--to-routing-key <key>]] [--sequences <n>,<n>...] [<condition>...] [--dry-run]",
+        "[-p <vhost>] <queue> [<other queue> | --to-exchange <exchange> [--to-routing-key <key>]] [--sequences <n>,<n>... [--generation <value>]] [<condition>...] [--dry-run]",
         1,
         2,
         "Moves ready messages to another queue or to an exchange. Takes the conditions of browse_messages; without \
@@ -51,7 +51,7 @@ const MESSAGES: &[Command] = &[
     ),
     command(
         "copy_messages",
-        "[-p <vhost>] <queue> [<other queue> | --to-exchange <exchange> [--to-routing-key <key>]] [--sequences <n>,<n>...] [<condition>...] [--dry-run]",
+        "[-p <vhost>] <queue> [<other queue> | --to-exchange <exchange> [--to-routing-key <key>]] [--sequences <n>,<n>... [--generation <value>]] [<condition>...] [--dry-run]",
         1,
         2,
         "Copies messages to another queue or to an exchange. Takes the same options as move_messages",
@@ -59,7 +59,7 @@ const MESSAGES: &[Command] = &[
     ),
     command(
         "return_messages",
-        "[-p <vhost>] <queue> [--sequences <n>,<n>...] [<condition>...] [--dry-run]",
+        "[-p <vhost>] <queue> [--sequences <n>,<n>... [--generation <value>]] [<condition>...] [--dry-run]",
         1,
         1,
         "Returns dead-lettered messages to the queue that first dead-lettered them",
@@ -67,7 +67,7 @@ const MESSAGES: &[Command] = &[
     ),
     command(
         "delete_messages",
-        "[-p <vhost>] <queue> --sequences <n>,<n>... | <condition>... [--dry-run]",
+        "[-p <vhost>] <queue> --sequences <n>,<n>... [--generation <value>] | <condition>... [--dry-run]",
         1,
         1,
         "Deletes selected ready messages; use purge_queue to delete all",
