@@ -264,14 +264,18 @@ impl Admin {
             return Vec::new();
         }
         let progress = self.settled_progress().await;
+        // The match index of a node with a frozen disk stays current while its group commits nothing.
+        let frozen = self.node.peers().frozen_nodes();
         let is_critical = |group: GroupId| {
             let (configuration, me) = (self.node.membership().configuration(group), self.node.peers().me());
             let is_unaffected = (self.is_partial() || self.node.peers().is_standby(me) || configuration.is_empty())
                 && !configuration.voters.contains(&me)
                 && !configuration.outgoing.contains(&me);
             let is_unknown = self.node.groups().view(METADATA).is_none();
-            let unusable =
-                configuration.members().into_iter().filter(|it| *it == me || !progress.is_caught_up(group, *it));
+            let unusable = configuration
+                .members()
+                .into_iter()
+                .filter(|it| *it == me || frozen.contains(it) || !progress.is_caught_up(group, *it));
             is_unknown
                 || !is_unaffected && !self.node.peers().has_connected_majority(&configuration, &unusable.collect())
         };

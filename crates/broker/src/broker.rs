@@ -143,7 +143,10 @@ impl Broker {
             if has_left {
                 return Ok(());
             }
-            if tokio::time::Instant::now() >= deadline && !self.keeps_majority_of_shard() {
+            if tokio::time::Instant::now() >= deadline
+                && !self.keeps_majority_of_shard()
+                && !self.admin().would_leave_lagging_majority().await
+            {
                 let needed = "this node's removal has begun and cannot be undone, but its data is still being replicated to the other \
                               nodes. Start or forget the nodes that are down, if there are any. Repeat reset until it succeeds";
                 return Err(AdminError::Unavailable(needed.to_owned()));

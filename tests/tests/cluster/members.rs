@@ -244,6 +244,23 @@ fn a_forgotten_node_keeps_its_vote_while_a_needed_voter_catches_up() {
 }
 
 #[test]
+fn a_leaving_node_keeps_its_copy_while_a_remaining_replica_needs_a_snapshot() {
+    let mut cluster = Cluster::start_many(&vec![backlog::CONFIG.to_owned(); 5], |_| ());
+    backlog::declare(cluster.node(1));
+    are_complete(cluster.node(1), &["a", "b", "c", "d", "e"]);
+    cluster.stop(2);
+    backlog::fill(cluster.node(1), 0..150);
+    [0, 1, 3, 4].into_iter().for_each(|number| backlog::await_compaction(cluster.node(number)));
+    cluster.configure(2, "catch_up.max_rate = 1KiB");
+    cluster.start_one(2);
+    eventually("the catch-up begins", || cluster.node(2).log().contains("receiving a snapshot"));
+    cluster.node(0).ctl_ok(&["stop_app"]);
+    let (_, error) = cluster.node(0).ctl_fails(&["reset"]);
+    assert!(error.contains("Repeat reset until it succeeds"), "{error}");
+    backlog::fill(cluster.node(1), 150..151);
+}
+
+#[test]
 fn a_node_that_only_one_peer_reaches_loses_its_votes() {
     /// Many leader changes would fit into this time.
     const STABLE_FOR: Duration = Duration::from_secs(3);

@@ -7,7 +7,17 @@ use crate::member::{Configuration, ConfigurationChange, MemberChange, MemberId};
 use crate::placement::{MIN_VOTERS, leader_by_number};
 
 /// A member has caught up when it lacks at most this many committed entries. Its promotion to voter then delays commits only briefly.
-pub(crate) const CAUGHT_UP: u64 = 256;
+const CAUGHT_UP: u64 = 256;
+
+/// Whether a member lacks a compacted entry. One that has acknowledged nothing counts, however short the log is.
+fn needs_snapshot(matched: u64, compacted: u64) -> bool {
+    matched < compacted.max(1)
+}
+
+/// Whether a member with this match index has caught up.
+pub(crate) fn is_caught_up(matched: u64, compacted: u64, committed: u64) -> bool {
+    !needs_snapshot(matched, compacted) && matched + CAUGHT_UP >= committed
+}
 
 /// The Raft configuration that the placement assigns to a group.
 #[derive(Clone, Debug)]
@@ -58,6 +68,7 @@ impl Group {
         is_linked: impl Fn(MemberId, MemberId) -> bool,
         keeps_leadership: impl Fn(MemberId) -> bool,
         lost: &BTreeSet<MemberId>,
+        standbys: &BTreeSet<MemberId>,
     ) {
         if !self.may_change_members() {
             return;
@@ -90,9 +101,15 @@ impl Group {
         if !has_quorum || !to_promote.iter().all(|member| is_current(**member)) {
             return;
         }
+        let mut remaining = voters.iter().chain(&learners).filter(|it| **it != self.me && !standbys.contains(it));
+        let is_copying = remaining.any(|it| {
+            is_reachable(*it) && self.matched(*it).is_some_and(|matched| needs_snapshot(matched, self.last_compacted()))
+        });
         let mut changes: Vec<_> = to_promote.iter().map(|member| MemberChange::Voter(**member)).collect();
         for member in configuration.members().into_iter().filter(|member| !voters.contains(member)) {
-            if !learners.contains(&member) {
+            // A running member keeps its copy as a learner until the remaining replicas are complete.
+            let is_spare = is_copying && is_reachable(member);
+            if !learners.contains(&member) && !is_spare {
                 changes.push(MemberChange::Remove(member));
             } else if configuration.voters.contains(&member) {
                 changes.push(MemberChange::Learner(member));
@@ -164,10 +181,11 @@ impl Group {
         self.is_leader() && self.leading && self.configuration_write.is_none() && !self.raft.raft.has_pending_conf()
     }
 
-    /// A member that has acknowledged nothing may be down, however short the log is. One that lacks a compacted entry needs a snapshot.
     fn has_caught_up(&self, member: MemberId) -> bool {
-        let compacted = self.raft.raft.raft_log.first_index() - 1;
-        self.matched(member)
-            .is_some_and(|matched| matched >= compacted.max(1) && matched + CAUGHT_UP >= self.committed())
+        self.matched(member).is_some_and(|matched| is_caught_up(matched, self.last_compacted(), self.committed()))
+    }
+
+    fn last_compacted(&self) -> u64 {
+        self.raft.raft.raft_log.first_index() - 1
     }
 }

@@ -68,8 +68,8 @@ use divergence::Inherited;
 use first_election::FirstElection;
 use guard::Verdict;
 use lease::{Lease, Stamp};
-pub(crate) use membership::CAUGHT_UP;
 use membership::Desired;
+pub(crate) use membership::is_caught_up;
 use replica_log::ReplicaLog;
 use writes::Writes;
 

@@ -99,7 +99,7 @@ impl GroupView {
 
     /// On a leader, the members that have not caught up.
     pub fn lagging_members(&self) -> Vec<MemberId> {
-        let is_behind = |matched: Index| matched.0 == 0 || matched.0 + crate::group::CAUGHT_UP < self.committed.0;
+        let is_behind = |matched: Index| !crate::group::is_caught_up(matched.0, self.compacted.0, self.committed.0);
         self.matched.iter().filter(|(_, matched)| is_behind(*matched)).map(|(member, _)| *member).collect()
     }
 }
@@ -516,7 +516,7 @@ impl Node {
             let keeps_leadership = |peer| self.peers.is_good(peer) && !self.clock_outliers.contains(&peer);
             let may_vote = |member| !self.standbys.contains(&member) && !self.outgoing_nodes.contains(&member);
             for group in self.groups.values_mut().map(Mutex::get_mut) {
-                group.reconcile(can_commit, is_linked, keeps_leadership, &self.lost);
+                group.reconcile(can_commit, is_linked, keeps_leadership, &self.lost, &self.standbys);
                 group.demote_absent_voter(can_commit, may_vote, &self.lost, &self.dispensable);
             }
             self.balance(now);

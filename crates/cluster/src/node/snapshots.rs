@@ -308,7 +308,8 @@ impl Node {
         // A founder that is still applying its log can offer a snapshot of the previous epoch. A refusal makes it offer a newer one.
         let is_outdated = group::epoch_of(snapshot.term) < group::epoch_of(Term(term))
             || member.lock().removal_index().is_some_and(|it| snapshot.index.0 < it);
-        if is_outdated || !configuration.contains(self.me) {
+        let is_from_former_leader = term < member.lock().term();
+        if is_outdated || is_from_former_leader || !configuration.contains(self.me) {
             return self.send_refusal(group, snapshot);
         }
         let checked = member.lock().check_snapshot_history(snapshot, term);
@@ -428,8 +429,14 @@ impl Node {
         let waited = |since: Duration| now.saturating_sub(since);
         let open = self.transfers.receiving.iter().filter(|(_, receiving)| !receiving.installing);
         for group in open.map(|(group, _)| *group).collect::<Vec<_>>() {
-            let Receiving { accepted, complete, failed_at, active_at, sent_at, .. } = self.transfers.receiving[&group];
-            if waited(active_at) > IDLE_TIMEOUT || failed_at.is_some_and(|at| waited(at) > STORE_RETRY_DELAY) {
+            let Receiving { snapshot, accepted, complete, failed_at, active_at, sent_at, .. } =
+                self.transfers.receiving[&group];
+            // The log can have reached the snapshot's index.
+            let is_overtaken = self.group_mut(group).is_some_and(|it| !it.wants(snapshot));
+            if is_overtaken
+                || waited(active_at) > IDLE_TIMEOUT
+                || failed_at.is_some_and(|at| waited(at) > STORE_RETRY_DELAY)
+            {
                 self.drop_receiving(group);
             } else if accepted && !complete && waited(active_at.max(sent_at)) > RETRY_INTERVAL {
                 // A piece or the acceptance was lost. The leader continues from the received offset.

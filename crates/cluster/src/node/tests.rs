@@ -673,3 +673,36 @@ fn snapshot_pieces_are_not_sent_again_while_they_are_queued() {
         assert_eq!(is_wanted, is_resent);
     }
 }
+
+impl Lied {
+    /// A member offers a snapshot of entry 4 as the leader of `term`. Returns whether a transfer is open afterwards.
+    fn receive_offer(&mut self, maker: u8, term: u64) -> bool {
+        let snapshot = SnapshotId { index: Index(4), term: Term(2), maker: MemberId::of([maker; 16]) };
+        let configuration = self.node.view(GROUP).unwrap().configuration;
+        let offer = SnapshotMessage::Offer { snapshot, term, configuration, configured_at: 1 };
+        self.node.receive_decoded(snapshot.maker, PeerMessage::Snapshot(GROUP, offer), self.now);
+        self.is_receiving()
+    }
+
+    fn is_receiving(&self) -> bool {
+        self.node.transfers.receiving.contains_key(&GROUP)
+    }
+}
+
+#[test]
+fn a_transfer_ends_when_the_log_reaches_its_index() {
+    let mut follower = Lied::follower(3);
+    assert!(follower.receive_offer(2, 2));
+    follower.hear_append(2, (3, 2), 4);
+    follower.node.poll_transfers(follower.now);
+    assert!(!follower.is_receiving());
+}
+
+#[test]
+fn a_former_leader_has_no_transfer() {
+    let mut follower = Lied::follower(3);
+    assert!(follower.receive_offer(3, 2));
+    follower.hear_append(3, (3, 2), 3);
+    assert!(!follower.is_receiving(), "the new leader ends the transfer");
+    assert!(!follower.receive_offer(3, 2), "a late offer is refused");
+}

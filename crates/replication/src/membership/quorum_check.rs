@@ -392,7 +392,10 @@ pub(crate) fn quorum_response(groups: &Groups, map: &ShardMap, request: &[u8]) -
     if is_repair && (member == peers.me() || connected.contains(&member)) {
         return [QUORUM_TAG, 1].into_iter().chain(CONNECTED_MARK.to_le_bytes()).collect();
     }
-    let is_available = |voter: MemberId| voter != member && (voter == peers.me() || connected.contains(&voter));
+    let frozen = peers.frozen_nodes();
+    let is_available = |voter: MemberId| {
+        voter != member && !frozen.contains(&voter) && (voter == peers.me() || connected.contains(&voter))
+    };
     let has_quorum = |group: &GroupId| {
         // A voter that is catching up can still need an entry of which the member has the only intact copy.
         let is_complete = |view: GroupView| view.configuration.quorum(|it| is_available(it) && view.has_committed(it));

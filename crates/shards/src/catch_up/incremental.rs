@@ -283,7 +283,14 @@ impl CatchUp {
         tracing::info!(shard = self.shard_id.0, stream = id.0, "catch-up cannot reuse stream chunks; deleting them");
         // The stored checkpoint must not cover the unsynced chunks that replace them.
         self.has_staged = true;
-        let discarded = blocking(move || stream.discard_staged()).await;
+        let follower = self.follower.upgrade();
+        // A discard writes back the stream's consumer offsets and publishing IDs, so no entry may be applied meanwhile.
+        let discarded = blocking(move || {
+            let mut discarded = Ok(());
+            follower.inspect(|it| it.between_turns(&mut |_, _| discarded = stream.discard_staged()));
+            discarded
+        })
+        .await;
         discarded.map_err(StorageError::io("write streams in", context.store().dir()))
     }
 
