@@ -80,6 +80,21 @@ fn the_log_counts_a_shared_message_once() {
 }
 
 #[test]
+fn a_rewrite_starts_a_run_after_its_missing_first_message() {
+    let mut opened = open(&SimFs::new(1));
+    let locations = write(&mut opened, 0..5, 1);
+    let survivor =
+        |(sequence, location)| Survivor { queue: QueueKey(0), sequence, location, head: None, starts_run: false };
+    // The rewrite skips a corrupt message as it skips this missing one.
+    let survivors: Vec<_> = (0..).zip(locations).filter(|(sequence, _)| *sequence != 2).map(survivor).collect();
+    let segments = &opened.0.segments;
+    let segment = segments.copy_out(&opened.0.log, GROUP, survivors).unwrap()[0].segment;
+    let mut alive = |_| Alive { intervals: vec![Interval { first: 0, last: 4 }], starts: vec![0, 2] };
+    let runs = segments.rewrite(GROUP, &[segment], &mut alive).unwrap();
+    assert_eq!(Vec::from_iter(runs.iter().map(|run| run.count)), [2, 2], "{runs:?}");
+}
+
+#[test]
 fn compaction_and_rewrites_store_a_shared_body_once() {
     let fs = SimFs::new(1);
     let mut opened = open(&fs);

@@ -138,7 +138,9 @@ impl Segments {
             };
             // A crash may have left a message in two segments.
             if last < Some((queue, sequence)) && interval::contains(&known.intervals, sequence) {
-                let starts_run = known.starts.binary_search(&sequence).is_ok();
+                // The first message of a run can be corrupt. The next intact one then starts it.
+                let run_of = |sequence: u64| known.starts.partition_point(|start| *start <= sequence);
+                let starts_run = last.is_none_or(|(of, previous)| of != queue || run_of(previous) != run_of(sequence));
                 let load = |cursor: &mut Cursor, corruption: &mut _| self.shared.load_intact(cursor, item, corruption);
                 if output.add_reference(queue, sequence, moved.get(&location).copied(), starts_run)? {
                     last = Some((queue, sequence));
