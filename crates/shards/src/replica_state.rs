@@ -309,7 +309,11 @@ impl ReplicaState {
             return;
         }
         let streams = streams_of(&self.queues);
-        let Some(states) = states_of(self.context.store().streams(), &streams) else { return };
+        let Some(states) = states_of(self.context.store().streams(), &streams) else {
+            // A stream waits for disk space. The log keeper must be able to free some, and must not wait for this snapshot.
+            snapshots.obsolete.iter_mut().for_each(|(_, guard)| *guard = Guard::default());
+            return;
+        };
         (snapshots.is_storing, snapshots.is_due, snapshots.applied_bytes) = (true, false, 0);
         snapshots.releasing.append(&mut snapshots.obsolete);
         let bytes = replica_snapshot::encode(&self.queues, &self.runs, &states, applied);
