@@ -97,6 +97,32 @@ fn pods_that_start_one_after_the_other_are_a_cluster_in_which_the_first_can_lose
 }
 
 #[test]
+fn pods_connect_after_outdated_dns_records_have_led_them_to_other_members() {
+    let Some(network) = Network::new(4) else { return };
+    let pods = Pods::of_size(network, 4);
+    let start_all = || [0, 1, 2, 3].map(|number| Starting::begin(pods.setup(number)));
+    let finish = |starting: [Starting; 4]| starting.map(|pod| pod.end().expect("the pod starts"));
+    let sees_all = |node: &Node| node.ctl_ok(&["cluster_status"]).matches("has all data").count() == 4;
+    let nodes = finish(start_all());
+    eventually("the cluster is complete", || nodes.iter().all(sees_all));
+    drop(nodes);
+
+    // Only the outdated records of pods 0 and 1 exist. They have the addresses of pods 3 and 2.
+    pods.network.name_hosts(&["unused".to_owned(), "unused".to_owned(), host_name(1), host_name(0)]);
+    let starting = start_all();
+    let has_link = |number| {
+        let mut command = std::process::Command::new("ss");
+        command.args(["--net", &pods.network.host(number).namespace, "-Htn", "state", "established", "dport = :25672"]);
+        let sockets = command.output();
+        !sockets.expect("ss runs").stdout.is_empty()
+    };
+    eventually("pods 0 and 1 reach other members", || has_link(0) && has_link(1));
+    pods.network.name_hosts(&[0, 1, 2, 3].map(host_name));
+    let nodes = finish(starting);
+    eventually("all pods are connected", || nodes.iter().all(sees_all));
+}
+
+#[test]
 fn a_first_pod_without_a_size_hint_rejoins_after_a_reset() {
     let Some(network) = Network::new(3) else { return };
     let pods = Pods::new(network);

@@ -141,9 +141,17 @@ impl Driver {
                         is_logged = false;
                         let peer = socket.peer_addr();
                         if let (Ok(peer), Ok(permit)) = (peer, Arc::clone(&handshakes).acquire_owned().await) {
-                            let this = Arc::clone(&self);
-                            is_foreign =
-                                this.authenticate(socket, Role::Connector, credentials.clone(), peer, permit).await;
+                            let link = Arc::clone(&self).authenticate(
+                                socket,
+                                Role::Connector,
+                                credentials.clone(),
+                                peer,
+                                permit,
+                            );
+                            is_foreign = tokio::select! {
+                                result = tokio::spawn(link) => result.unwrap_or(false),
+                                () = self.await_other_address(&target, peer) => false,
+                            };
                         }
                     }
                     Ok(Err(error)) if !is_logged => {
@@ -166,6 +174,20 @@ impl Driver {
         }
         if let Target::Name(name) = &target {
             self.foreign_nodes.lock().remove(name);
+        }
+    }
+
+    /// Returns when a target has no link, and its address no longer resolves to `peer`. An outdated DNS record can lead to another
+    /// member, and that link does not end by itself.
+    async fn await_other_address(&self, target: &Target, peer: SocketAddr) {
+        loop {
+            tokio::time::sleep(HANDSHAKE_TIMEOUT / 5).await;
+            if let Some((node, false)) = self.resolve(target)
+                && let Ok(mut addresses) = tokio::net::lookup_host(&*node.address).await
+                && !addresses.any(|address| address.ip() == peer.ip())
+            {
+                return;
+            }
         }
     }
 
