@@ -28,7 +28,7 @@ const SAVED_BYTES_PER_SECOND: f64 = 4e6;
 /// What is stored, and what the other nodes have.
 pub(super) struct Compaction {
     unsaved_bytes: usize,
-    is_saving: bool,
+    pub(super) is_saving: bool,
     saved_at: Instant,
     saved_bytes: usize,
     /// The last entry in the newest stored state. The log forgets up to there when the next one is stored.
@@ -119,6 +119,8 @@ impl ReplicatedMetadata {
     pub(super) fn stored(&mut self, index: Index, result: Result<(), StorageError>) {
         self.compaction.is_saving = false;
         match result {
+            // A snapshot from the leader was installed meanwhile.
+            _ if index < self.compaction.saved => self.save(),
             // The one before stays good for a node that was away, and should the newest be damaged.
             Ok(()) => self.group.compact(std::mem::replace(&mut self.compaction.saved, index)),
             Err(error) => {

@@ -56,6 +56,8 @@ impl ReplicatedMetadata {
                 self.note_holder(from, Index(applied));
                 self.holders.record_request(from, Duration::from_micros(asked_at_us));
             }
+            // The leader can answer a request of this node's previous process, whose clock had run for longer.
+            Progress::Lease { asked_at_us, .. } if Duration::from_micros(asked_at_us) > self.peers.now() => {}
             Progress::Lease { asked_at_us, applied } if self.leader == Some(from) => {
                 self.lease.record_grant(Duration::from_micros(asked_at_us), Index(applied));
             }

@@ -95,7 +95,10 @@ pub(crate) fn restore_replicated(shards: &Shards) -> Result<Replicated, StorageE
             }
             loaded => loaded?,
         };
-        if let Some(loaded) = loaded {
+        // A received snapshot is ahead of the log if the node stopped before the log had accepted it.
+        let is_unaccepted =
+            |contents: &[u8]| name == INCOMING && index_of(contents).is_some_and(|index| index > compacted);
+        if let Some(loaded) = loaded.filter(|it| !is_unaccepted(&it.contents)) {
             let damaged = || {
                 StorageError::damaged(
                     name,
@@ -210,6 +213,11 @@ pub(super) fn decode_header(contents: &[u8]) -> Option<(Replicated, &[u8])> {
         state.forgotten.insert(input.u64().ok()?);
     }
     Some((state, input.0))
+}
+
+/// The last entry that a snapshot includes.
+fn index_of(contents: &[u8]) -> Option<Index> {
+    Some(snapshot::decode(decode_header(contents)?.1).ok()?.1)
 }
 
 pub(super) fn decode(shards: &Shards, contents: &[u8]) -> Option<Replicated> {

@@ -110,7 +110,10 @@ impl ReplicatedMetadata {
         self.compaction.replaced(index);
         self.answer_from_afar(index);
         self.withdraw_after_deletion(index, None);
-        if let Err(error) = in_place(|| shards.store().snapshots().store(NAME, std::slice::from_ref(contents))) {
+        // A write of the same file can be in progress. Another one follows it.
+        if !self.compaction.is_saving
+            && let Err(error) = in_place(|| shards.store().snapshots().store(NAME, std::slice::from_ref(contents)))
+        {
             tracing::error!(%error, "cannot install the received metadata snapshot on disk; the next start will complete this");
         }
         self.tell_nodes();
