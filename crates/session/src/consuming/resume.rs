@@ -21,20 +21,12 @@ pub(super) struct Wave {
 }
 
 impl Consuming {
-    /// Resumes a consumer that has received credit.
+    /// Resumes a consumer that was parked or has received credit. A stream consumer reads by itself, and does not wait for its shard.
     pub(crate) fn resume(&self, cx: &mut Context, number: u32) {
-        let Some(consumer) = self.consumer(number) else { return };
-        if consumer.stream.is_some() {
-            self.read_stream(cx, number);
-        }
-        cx.staging.op(consumer.shard, Op::Resume { queue: consumer.queue, consumer: cx.consumer_id(number) });
-    }
-
-    /// Resumes a consumer whose credit is unchanged.
-    pub(super) fn unpark(&self, cx: &mut Context, number: u32) {
         match self.consumer(number) {
             Some(Consumer { stream: Some(_), .. }) => self.read_stream(cx, number),
-            _ => self.resume(cx, number),
+            Some(it) => cx.staging.op(it.shard, Op::Resume { queue: it.queue, consumer: cx.consumer_id(number) }),
+            None => {}
         }
     }
 
@@ -92,7 +84,7 @@ impl Consuming {
         self.wave = Some(Wave { turn: cx.turns.current(), expires_at: cx.now + WAVE_TIMEOUT });
         for waiter in cx.handle.take_wave() {
             match waiter {
-                Waiter::Consumer(number) => self.unpark(cx, number),
+                Waiter::Consumer(number) => self.resume(cx, number),
                 // This op resumes no consumer. It makes the forwarder check the window again.
                 Waiter::Shard(shard) => {
                     cx.staging.op(shard, Op::Resume { queue: QueueId(0), consumer: cx.consumer_id(0) });

@@ -50,7 +50,7 @@ impl Consuming {
             channel.limiter = Some(Limiter::new(limit, u32::try_from(used).unwrap_or(u32::MAX)));
             self.channels[&number].consumers.values().for_each(|&consumer| self.share_limit(cx, consumer));
         }
-        self.channels[&number].consumers.values().for_each(|&consumer| self.unpark(cx, consumer));
+        self.channels[&number].consumers.values().for_each(|&consumer| self.resume(cx, consumer));
         Ok(())
     }
 
@@ -273,14 +273,17 @@ impl Consuming {
     }
 
     /// The next cancellation that the client may see. It follows the reply to the subscription, and the reply to a deletion of the
-    /// queue by this connection.
+    /// queue by this connection. A refusal does not wait for such a reply, because a stream consumer reads until it is removed.
     pub(crate) fn next_cancellation(&mut self, cx: &Context) -> Option<Output> {
-        while !self.cancelled.is_empty() && !cx.channels.await_change() {
+        while !self.cancelled.is_empty() {
             let is_subscribing = |number: u32| {
                 let pending = self.channel_of(number).and_then(|channel| cx.channels.pending(channel));
                 matches!(pending, Some(&Pending::Subscribe { consumer, .. }) if consumer == number)
             };
-            let index = self.cancelled.iter().position(|(number, _)| !is_subscribing(*number))?;
+            let is_due = |(number, refusal): &(u32, Option<Refusal>)| {
+                (refusal.is_some() || !cx.channels.await_change()) && !is_subscribing(*number)
+            };
+            let index = self.cancelled.iter().position(is_due)?;
             let (number, refusal) = self.cancelled.remove(index)?;
             if let Some(consumer) = self.remove_consumer(number) {
                 consumer.announce(cx, false);
