@@ -204,14 +204,11 @@ impl Broker {
         // This node has just started, and may not have evaluated the alarms of its peers.
         self.node.alarms().check();
         let deadline = tokio::time::Instant::now() + CONNECT_TIMEOUT;
-        while let Some(reason) = self.obstacle_to_leaving() {
+        while let Some(reason) = self.obstacle_to_leaving().await {
             if tokio::time::Instant::now() >= deadline {
                 return Err(AdminError::Unavailable(reason.into()));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        if !self.is_last_member() && self.admin().would_leave_lagging_majority().await {
-            return Err(AdminError::Unavailable(CATCH_UP_IN_PROGRESS.into()));
         }
         self.admin().check_room_for_leaving().await
     }
@@ -262,11 +259,12 @@ impl Broker {
     }
 
     /// Why the cluster cannot continue without this node yet.
-    fn obstacle_to_leaving(&self) -> Option<&'static str> {
+    async fn obstacle_to_leaving(&self) -> Option<&'static str> {
         if self.node.membership().has_joining_voter() {
             Some(CATCH_UP_IN_PROGRESS)
         } else if self.has_majority_without_this_node() {
-            None
+            let is_lagging = !self.is_last_member() && self.admin().would_leave_lagging_majority().await;
+            is_lagging.then_some(CATCH_UP_IN_PROGRESS)
         } else {
             Some(
                 "the other running nodes would not be a majority without this one, so nothing was changed. Run start_app, and \

@@ -257,7 +257,9 @@ fn a_leaving_node_keeps_its_copy_while_a_remaining_replica_needs_a_snapshot() {
     cluster.node(0).ctl_ok(&["stop_app"]);
     let (_, error) = cluster.node(0).ctl_fails(&["reset"]);
     assert!(error.contains("Repeat reset until it succeeds"), "{error}");
-    backlog::fill(cluster.node(1), 150..151);
+    // The three complete replicas vote, so they survive one more failure.
+    cluster.kill(1);
+    backlog::fill(cluster.node(3), 150..151);
 }
 
 #[test]

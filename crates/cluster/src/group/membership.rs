@@ -95,20 +95,29 @@ impl Group {
             let _ = self.change_members(&ConfigurationChange(vec![MemberChange::Learner(*member)]));
             return;
         }
-        let to_promote: Vec<_> = voters.iter().filter(|member| configuration.learners.contains(member)).collect();
         let is_current = |member| member == self.me || is_reachable(member) && self.has_caught_up(member);
+        let is_copying = |member: MemberId| {
+            let needs_snapshot = |matched| needs_snapshot(matched, self.last_compacted());
+            member != self.me && is_reachable(member) && self.matched(member).is_some_and(needs_snapshot)
+        };
+        // A current voter is not demoted beside one that needs a snapshot. The latter is demoted instead, until it has caught up.
+        for voter in voters.iter_mut().filter(|it| configuration.voters.contains(it) && is_copying(**it)) {
+            let can_stay =
+                |it: MemberId| configuration.voters.contains(&it) && is_current(it) && !standbys.contains(&it);
+            if let Some(learner) = learners.iter_mut().find(|it| can_stay(**it)) {
+                std::mem::swap(voter, learner);
+            }
+        }
+        let to_promote: Vec<_> = voters.iter().filter(|member| configuration.learners.contains(member)).collect();
         let has_quorum = Configuration::of_voters(voters.iter().copied()).quorum(is_current);
         if !has_quorum || !to_promote.iter().all(|member| is_current(**member)) {
             return;
         }
-        let mut remaining = voters.iter().chain(&learners).filter(|it| **it != self.me && !standbys.contains(it));
-        let is_copying = remaining.any(|it| {
-            is_reachable(*it) && self.matched(*it).is_some_and(|matched| needs_snapshot(matched, self.last_compacted()))
-        });
+        let is_incomplete = voters.iter().chain(&learners).any(|it| !standbys.contains(it) && is_copying(*it));
         let mut changes: Vec<_> = to_promote.iter().map(|member| MemberChange::Voter(**member)).collect();
         for member in configuration.members().into_iter().filter(|member| !voters.contains(member)) {
             // A running member keeps its copy as a learner until the remaining replicas are complete.
-            let is_spare = is_copying && is_reachable(member);
+            let is_spare = is_incomplete && is_reachable(member);
             if !learners.contains(&member) && !is_spare {
                 changes.push(MemberChange::Remove(member));
             } else if configuration.voters.contains(&member) {
