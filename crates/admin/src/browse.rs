@@ -237,8 +237,7 @@ impl Admin {
         for _ in 0..TRIES {
             let record = self.find_same_queue(vhost, &first)?;
             // It precedes the read, so that no page has a later generation than its messages.
-            let epoch = record.location.shard().map_or(0, |shard| self.node.membership().epoch(shard));
-            let generation = format!("{:.8}-{}-{epoch}", self.cluster_id(), record.id.0);
+            let generation = self.generation(&record);
             if record.kind == QueueKind::Stream {
                 return Ok(Page { generation, ..self.browse_stream(&record, browse).await? });
             }
@@ -257,6 +256,14 @@ impl Admin {
         Err(AdminError::Unavailable(format!(
             "queue '{queue}' has no leader; check which nodes are running with 'rabbitmqctl cluster_status'"
         )))
+    }
+
+    /// See [`Page::generation`]. A recovery of the cluster changes its ID, and one of a shard changes the epoch.
+    pub(crate) fn generation(&self, record: &QueueRecord) -> String {
+        let membership = self.node.membership();
+        let [a, b, c, d, ..] = membership.formation().cluster_id();
+        let epoch = record.location.shard().map_or(0, |shard| membership.epoch(shard));
+        format!("{:08x}-{}-{epoch}", u32::from_be_bytes([a, b, c, d]), record.id.0)
     }
 
     /// The other node that leads a location. `None` if this node leads it, or the leader is unknown.

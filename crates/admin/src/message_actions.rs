@@ -80,6 +80,7 @@ impl Admin {
             let read = Access::Resource(Resource::Queue(&wanted.queue), Permission::Read);
             self.authorize(user, &wanted.vhost, read).await?;
         }
+        wanted.check_generation(&self.generation(record)).map_err(AdminError::Refused)?;
         if let Deed::Move(exchange, key) | Deed::Copy(exchange, key) = &wanted.deed {
             self.check_destination(wanted, exchange, key.as_deref())?;
             if let Some(user) = &wanted.user {

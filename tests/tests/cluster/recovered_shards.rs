@@ -243,7 +243,7 @@ fn a_recovery_invalidates_deduplication_keys_and_selections() {
     client.has_ready(&queue, 2);
 
     let stale = &before[queues.iter().position(|it| *it == queue).expect("it is listed")];
-    let report = node.ctl_ok(&["delete_messages", &queue, "--sequences", "1", "--generation", stale]);
+    let (_, report) = node.ctl_fails(&["delete_messages", &queue, "--sequences", "1", "--generation", stale]);
     assert!(report.contains("browse it again"), "{report}");
     client.has_ready(&queue, 2);
 }

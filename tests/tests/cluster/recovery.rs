@@ -344,6 +344,21 @@ fn a_start_with_accept_damage_notices_a_majority_that_has_no_leader_yet() {
 }
 
 #[test]
+fn a_selection_from_before_a_recovery_is_refused() {
+    let mut cluster = Cluster::start();
+    fill(cluster.node(0), "orders", "quorum", 3);
+    cluster.is_whole();
+    let listing = cluster.node(0).ctl_ok(&["-q", "browse_messages", "orders", "generation"]);
+    let generation = listing.lines().last().expect("the queue has messages");
+    (0..3).for_each(|number| cluster.kill(number));
+    assert_recovers(&cluster, data_dir(&cluster, 0));
+    cluster.start_one(0);
+    let (_, error) =
+        cluster.node(0).ctl_fails(&["delete_messages", "orders", "--sequences", "0", "--generation", generation]);
+    assert!(error.contains("browse it again"), "{error}");
+}
+
+#[test]
 fn a_reset_does_not_complete_a_pending_recovery() {
     let mut cluster = Cluster::start();
     cluster.is_whole();

@@ -95,18 +95,16 @@ fn a_selection_does_not_apply_to_a_queue_that_was_declared_again() {
     };
     let delete = |generation: &Value| {
         let body = json!({"action": "delete", "sequences": [0], "generation": generation});
-        let started = http.ask("POST", "/api/queues/%2F/q/messages/actions", &body.to_string());
-        assert_eq!(started.status / 100, 2, "{started:?}");
-        eventually("the action ends", || !http.get("/api/message-actions").to_string().contains("\"running\""));
+        http.ask("POST", "/api/queues/%2F/q/messages/actions", &body.to_string())
     };
     let old = declare("old");
     node.ctl_ok(&["delete_queue", "q"]);
     let new = declare("new");
-    delete(&old);
+    let refusal = delete(&old);
+    assert!(refusal.status == 400 && refusal.body.contains("browse it again"), "{refusal:?}");
     assert_eq!(payloads(&browse(&http, "q", "")), ["new"]);
-    assert!(http.get("/api/message-actions").to_string().contains("browse it again"));
-    delete(&new);
-    assert!(payloads(&browse(&http, "q", "")).is_empty());
+    assert_eq!(delete(&new).status / 100, 2);
+    eventually("the message is deleted", || payloads(&browse(&http, "q", "")).is_empty());
 }
 
 #[test]

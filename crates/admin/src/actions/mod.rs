@@ -95,6 +95,17 @@ pub struct NewAction {
 }
 
 impl NewAction {
+    /// Fails if the messages were selected in another generation of the queue.
+    pub(crate) fn check_generation(&self, current: &str) -> Result<(), String> {
+        if self.generation.as_deref().is_none_or(|selected| selected == current) {
+            return Ok(());
+        }
+        let queue = &self.queue;
+        Err(format!(
+            "queue '{queue}' was declared again or recovered after the messages were selected; browse it again"
+        ))
+    }
+
     /// The names of the queue and of the exchange that has the messages. Exactly one is set.
     fn source(&self) -> (Option<&str>, Option<&str>) {
         let name = Some(self.queue.as_str());

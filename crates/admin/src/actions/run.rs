@@ -109,11 +109,7 @@ pub(super) async fn run(shared: Arc<Administration>, action: Arc<Action>) -> Res
         if !admin.find_queue(vhost, queue).is_ok_and(|current| Some(current.id) == action.source) {
             return Err(deleted(queue));
         }
-        if action.wanted.generation.as_ref().is_some_and(|selected| *selected != page.generation) {
-            return Err(format!(
-                "queue '{queue}' was declared again or recovered after the messages were selected; browse it again"
-            ));
-        }
+        action.wanted.check_generation(&page.generation)?;
         // Later messages are excluded. A move to the same queue would otherwise never end.
         let end = *end.get_or_insert(page.end);
         let now_ms = clock::now_ms();
