@@ -148,7 +148,8 @@ impl Broker {
                 && !self.admin().would_leave_lagging_majority().await
             {
                 let needed = "this node's removal has begun and cannot be undone, but its data is still being replicated to the other \
-                              nodes. Start or forget the nodes that are down, if there are any. Repeat reset until it succeeds";
+                              nodes. Start or forget the nodes that are down, and wait for those that are catching up. Repeat reset \
+                              until it succeeds";
                 return Err(AdminError::Unavailable(needed.to_owned()));
             }
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -244,7 +244,7 @@ fn missed_entries_are_not_throttled_while_the_other_follower_has_a_frozen_disk()
     cluster.is_whole();
     eventually("node b leads", || cluster.node(1).ctl(&["transfer_leadership", "q", "b"]).status.success());
     cluster.stop(2);
-    (1..=40).for_each(|tag| _ = client.publish("", "q", "x".repeat(500_000)).all_confirmed(tag..=tag));
+    (1..=40).for_each(|tag| client.publish("", "q", "x".repeat(500_000)).all_confirmed(tag..=tag));
     cluster.start_one(2);
     fs::write(&hanging, "").expect("the test's own file");
     client.publish("", "q", "needs node c").all_confirmed(41..=41);

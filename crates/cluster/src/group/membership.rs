@@ -117,7 +117,7 @@ impl Group {
         let mut changes: Vec<_> = to_promote.iter().map(|member| MemberChange::Voter(**member)).collect();
         for member in configuration.members().into_iter().filter(|member| !voters.contains(member)) {
             // A running member keeps its copy as a learner until the remaining replicas are complete.
-            let is_spare = is_incomplete && is_reachable(member);
+            let is_spare = is_incomplete && is_reachable(member) && !is_copying(member);
             if !learners.contains(&member) && !is_spare {
                 changes.push(MemberChange::Remove(member));
             } else if configuration.voters.contains(&member) {

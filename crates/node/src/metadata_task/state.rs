@@ -108,6 +108,12 @@ pub(crate) fn restore_replicated(shards: &Shards) -> Result<Replicated, StorageE
             };
             shards.directory().clear();
             state = decode(shards, &loaded.contents).ok_or_else(damaged)?;
+            // The next transfer replaces the received file.
+            if name == INCOMING
+                && let Err(error) = shards.store().snapshots().store(NAME, std::slice::from_ref(&loaded.contents))
+            {
+                tracing::error!(%error, "cannot install the received metadata snapshot on disk; the next start will complete this");
+            }
         }
     }
     Ok(state)
