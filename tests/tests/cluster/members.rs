@@ -263,6 +263,20 @@ fn a_leaving_node_keeps_its_copy_while_a_remaining_replica_needs_a_snapshot() {
 }
 
 #[test]
+fn the_running_nodes_keep_their_votes_when_five_nodes_become_four() {
+    let mut cluster = Cluster::start_many(&vec!["cluster.lost_after = 600000\n".to_owned(); 5], |_| ());
+    are_complete(cluster.node(1), &["a", "b", "c", "d", "e"]);
+    cluster.stop(4);
+    cluster.node(0).ctl_ok(&["stop_app"]);
+    cluster.node(0).ctl_ok(&["reset"]);
+    eventually("the running nodes vote", || {
+        shards(cluster.node(1)).iter().all(|shard| names(&shard["voters"]) == ["b", "c", "d"])
+    });
+    cluster.start_one(4);
+    are_complete(cluster.node(1), &["b", "c", "d", "e"]);
+}
+
+#[test]
 fn a_node_that_only_one_peer_reaches_loses_its_votes() {
     /// Many leader changes would fit into this time.
     const STABLE_FOR: Duration = Duration::from_secs(3);

@@ -100,8 +100,8 @@ impl Group {
             let needs_snapshot = |matched| needs_snapshot(matched, self.last_compacted());
             member != self.me && is_reachable(member) && self.matched(member).is_some_and(needs_snapshot)
         };
-        // A current voter is not demoted beside one that needs a snapshot. The latter is demoted instead, until it has caught up.
-        for voter in voters.iter_mut().filter(|it| configuration.voters.contains(it) && is_copying(**it)) {
+        // A current voter is not demoted beside one that is down or lags. The latter is demoted instead, until it has caught up.
+        for voter in voters.iter_mut().filter(|it| configuration.voters.contains(it) && !is_current(**it)) {
             let can_stay =
                 |it: MemberId| configuration.voters.contains(&it) && is_current(it) && !standbys.contains(&it);
             if let Some(learner) = learners.iter_mut().find(|it| can_stay(**it)) {
@@ -110,9 +110,6 @@ impl Group {
         }
         let to_promote: Vec<_> = voters.iter().filter(|member| configuration.learners.contains(member)).collect();
         let has_quorum = Configuration::of_voters(voters.iter().copied()).quorum(is_current);
-        if !has_quorum || !to_promote.iter().all(|member| is_current(**member)) {
-            return;
-        }
         let is_incomplete = voters.iter().chain(&learners).any(|it| !standbys.contains(it) && is_copying(*it));
         let mut changes: Vec<_> = to_promote.iter().map(|member| MemberChange::Voter(**member)).collect();
         for member in configuration.members().into_iter().filter(|member| !voters.contains(member)) {
@@ -123,6 +120,12 @@ impl Group {
             } else if configuration.voters.contains(&member) {
                 changes.push(MemberChange::Learner(member));
             }
+        }
+        if !has_quorum || !to_promote.iter().all(|member| is_current(**member)) {
+            // A shard keeps its learners meanwhile, because their copies can be needed again. Group 0 holds the metadata, and gives up
+            // a member only after all shards have.
+            let is_released = |member: &MemberId| self.id.0 == 0 && configuration.learners.contains(member);
+            changes.retain(|change| matches!(change, MemberChange::Remove(member) if is_released(member)));
         }
         let ends_own_vote = |change: &MemberChange| {
             *change == MemberChange::Remove(self.me) || *change == MemberChange::Learner(self.me)
