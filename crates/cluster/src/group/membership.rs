@@ -67,6 +67,7 @@ impl Group {
         is_reachable: impl Fn(MemberId) -> bool,
         is_linked: impl Fn(MemberId, MemberId) -> bool,
         keeps_leadership: impl Fn(MemberId) -> bool,
+        may_vote: impl Fn(MemberId) -> bool,
         lost: &BTreeSet<MemberId>,
         standbys: &BTreeSet<MemberId>,
     ) {
@@ -100,16 +101,17 @@ impl Group {
             let needs_snapshot = |matched| needs_snapshot(matched, self.last_compacted());
             member != self.me && is_reachable(member) && self.matched(member).is_some_and(needs_snapshot)
         };
-        // A current voter is not demoted beside one that is down or lags. The latter is demoted instead, until it has caught up.
-        for voter in voters.iter_mut().filter(|it| configuration.voters.contains(it) && !is_current(**it)) {
-            let can_stay =
-                |it: MemberId| configuration.voters.contains(&it) && is_current(it) && !standbys.contains(&it);
+        let has_quorum = Configuration::of_voters(voters.iter().copied()).quorum(is_current);
+        // A current voter is not demoted beside one that is down or needs a snapshot. The latter is demoted instead, until it has caught
+        // up. A mere lag does not count, because it is normal for a distant zone.
+        let is_unusable = |it: MemberId| configuration.voters.contains(&it) && (!is_reachable(it) || is_copying(it));
+        for voter in voters.iter_mut().filter(|it| has_quorum && is_unusable(**it)) {
+            let can_stay = |it: MemberId| configuration.voters.contains(&it) && is_current(it) && may_vote(it);
             if let Some(learner) = learners.iter_mut().find(|it| can_stay(**it)) {
                 std::mem::swap(voter, learner);
             }
         }
         let to_promote: Vec<_> = voters.iter().filter(|member| configuration.learners.contains(member)).collect();
-        let has_quorum = Configuration::of_voters(voters.iter().copied()).quorum(is_current);
         let is_incomplete = voters.iter().chain(&learners).any(|it| !standbys.contains(it) && is_copying(*it));
         let mut changes: Vec<_> = to_promote.iter().map(|member| MemberChange::Voter(**member)).collect();
         for member in configuration.members().into_iter().filter(|member| !voters.contains(member)) {

@@ -516,7 +516,7 @@ impl Node {
             let keeps_leadership = |peer| self.peers.is_good(peer) && !self.clock_outliers.contains(&peer);
             let may_vote = |member| !self.standbys.contains(&member) && !self.outgoing_nodes.contains(&member);
             for group in self.groups.values_mut().map(Mutex::get_mut) {
-                group.reconcile(can_commit, is_linked, keeps_leadership, &self.lost, &self.standbys);
+                group.reconcile(can_commit, is_linked, keeps_leadership, may_vote, &self.lost, &self.standbys);
                 group.demote_absent_voter(can_commit, may_vote, &self.lost, &self.dispensable);
             }
             self.balance(now);
