@@ -224,7 +224,11 @@ export function browse(screen) {
             ),
           ),
           unreadable > 0 &&
-            h('p', { class: 'banner', role: 'alert' }, `The list omits ${many(unreadable, 'message')} that the node cannot read. See Problems.`),
+            h(
+              'p',
+              { class: 'banner', role: 'alert' },
+              `The list omits ${many(unreadable, 'message')} that the node cannot read. See Problems.`,
+            ),
           running(screen, found),
           table({
             label: 'Messages',
