@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use amq_protocol::protocol::{BasicProperties, confirm};
 use warrenmq_tests::cluster::{Cluster, free_address};
 use warrenmq_tests::methods::{exchange_declare, publish, queue_bind, queue_declare, table, text};
-use warrenmq_tests::{Node, Setup, Wire, With, delayed, eventually};
+use warrenmq_tests::{Node, Setup, Starting, Wire, With, delayed, eventually};
 
 use crate::catch_up_and_repair as backlog;
 use crate::scaling::{names, publish_to_all, shards};
@@ -274,6 +274,25 @@ fn the_running_nodes_keep_their_votes_when_five_nodes_become_four() {
     });
     cluster.start_one(4);
     are_complete(cluster.node(1), &["b", "c", "d", "e"]);
+}
+
+#[test]
+fn a_new_node_of_another_installation_does_not_join_through_the_address_of_a_member() {
+    let mut cluster = Cluster::start();
+    cluster.is_whole();
+    cluster.stop(2);
+    cluster.lose_disk(2);
+    let mut setup = cluster.setup(2).clone();
+    let peers = format!("x={},y={},z={}", cluster.address(2), free_address(), free_address());
+    for (flag, value) in [("--node-name", "x"), ("--peers", &peers)] {
+        let position = setup.arguments.iter().position(|it| it == flag).expect("the node has that flag");
+        setup.arguments[position + 1] = value.into();
+    }
+    let _stranger = Starting::begin(setup);
+    let has_joined = || cluster.status(0).contains("x: ");
+    let refusals = || cluster.node(0).log().matches("a new node with an unknown name").count();
+    eventually("the node is contacted twice, or joins", || refusals() >= 2 || has_joined());
+    assert!(!has_joined(), "{}", cluster.status(0));
 }
 
 #[test]

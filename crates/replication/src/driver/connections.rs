@@ -247,6 +247,10 @@ impl Driver {
                     self.refuse(reader, writer, node, NodeMessage::Nodes(Vec::new())).await;
                 }
             }
+            Ok(Ok((.., established))) if role == Role::Connector && self.is_unknown_new_node(&established) => {
+                tracing::warn!(%peer, node = established.name, "a new node with an unknown name has a member's address; ignoring it");
+                tokio::time::sleep(HANDSHAKE_TIMEOUT).await;
+            }
             Ok(Ok((mut reader, writer, mut established))) => {
                 drop(permit);
                 if !self.await_sole_process(&mut reader, role, &mut established).await {
@@ -270,6 +274,14 @@ impl Driver {
             Err(_) => tracing::warn!(%peer, "inter-node handshake timed out"),
         }
         false
+    }
+
+    /// Whether a node has no cluster yet, and a name that this member does not know. It would join the cluster that contacts it, but it can
+    /// belong to another installation with the same secret. If it is meant to join this cluster, it connects by itself.
+    fn is_unknown_new_node(&self, peer: &Established) -> bool {
+        peer.cluster == [0; 16]
+            && !self.peers.members().is_empty()
+            && !self.membership.neighbours().contains_key(peer.name.as_str())
     }
 
     /// Announces this cluster to a node of another one, which closes the link at the `last` message. Everything that it sends is discarded.
