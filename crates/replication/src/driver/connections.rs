@@ -279,9 +279,13 @@ impl Driver {
     /// Whether a node has no cluster yet, and a name that this member does not know. It would join the cluster that contacts it, but it can
     /// belong to another installation with the same secret. If it is meant to join this cluster, it connects by itself.
     fn is_unknown_new_node(&self, peer: &Established) -> bool {
+        // A node list can name a node without its host.
+        let is_short_form = |short: &str, full: &str| full.split_once('@').is_some_and(|(prefix, _)| prefix == short);
+        let is_same =
+            |name: &str| name == peer.name || is_short_form(name, &peer.name) || is_short_form(&peer.name, name);
         peer.cluster == [0; 16]
             && !self.peers.members().is_empty()
-            && !self.membership.neighbours().contains_key(peer.name.as_str())
+            && !self.membership.neighbours().keys().any(|name| is_same(name))
     }
 
     /// Announces this cluster to a node of another one, which closes the link at the `last` message. Everything that it sends is discarded.

@@ -477,11 +477,9 @@ impl Membership {
                 Some(replicas) if !replicas.contains(&member) => true,
                 _ if configuration.is_joint() => false,
                 _ if voters.contains(&member) => configuration.voters.contains(&member),
-                // A substitute votes until a running node has completed its copy.
+                // A substitute votes until an assigned voter has returned or completed its copy.
                 _ if configuration.voters.contains(&member) => {
-                    let is_copying = |voter| up.contains(voter) || *voter == self.peers.me();
-                    !wishes.contains(&member)
-                        && voters.iter().any(|it| configuration.learners.contains(it) && is_copying(it))
+                    !wishes.contains(&member) && voters.iter().any(|it| configuration.learners.contains(it))
                 }
                 _ => configuration.learners.contains(&member),
             }
