@@ -281,17 +281,21 @@ fn a_new_node_of_another_installation_does_not_join_through_the_address_of_a_mem
     let mut cluster = Cluster::start();
     cluster.is_whole();
     cluster.stop(2);
-    cluster.lose_disk(2);
-    let mut setup = cluster.setup(2).clone();
-    let peers = format!("x={},y={},z={}", cluster.address(2), free_address(), free_address());
-    for (flag, value) in [("--node-name", "x"), ("--peers", &peers)] {
-        let position = setup.arguments.iter().position(|it| it == flag).expect("the node has that flag");
-        setup.arguments[position + 1] = value.into();
-    }
-    let _stranger = Starting::begin(setup);
+    let (directory, other) = (tempfile::tempdir().expect("a temporary directory"), free_address().to_string());
+    let peers = format!("x={},y={other},z={}", cluster.address(2), free_address());
+    let begin = |name: &str, address: &str| {
+        let mut setup = Setup { data_dir: Some(directory.path().join(name)), ..cluster.setup(2).clone() };
+        for (flag, value) in [("--node-name", name), ("--cluster-listen", address), ("--peers", &peers)] {
+            let position = setup.arguments.iter().position(|it| it == flag).expect("the node has that flag");
+            setup.arguments[position + 1] = value.into();
+        }
+        Starting::begin(setup)
+    };
+    let first = begin("x", cluster.address(2));
     let has_joined = || cluster.status(0).contains("x: ");
     let refusals = || cluster.node(0).log().matches("a new node with an unknown name").count();
     eventually("the node is contacted twice, or joins", || refusals() >= 2 || has_joined());
+    let _running = [first, begin("y", &other)].map(|node| node.end().expect("the node starts"));
     assert!(!has_joined(), "{}", cluster.status(0));
 }
 
