@@ -252,6 +252,10 @@ impl Handshake {
                 let peer = decode_hello(message)?;
                 // Another name means a copy of the data directory. The caller handles that after the authentication.
                 if peer.node == self.local.node && peer.name == self.local.name {
+                    if self.role == Role::Listener {
+                        // A bare refusal would tell the connector that it has reached another cluster.
+                        self.say(HELLO, &self.own_hello.clone());
+                    }
                     return Err(HandshakeError::Itself);
                 }
                 let zero = [0; 16];
@@ -463,7 +467,8 @@ mod tests {
         let (mut connector, mut listener) = (side(Role::Connector, 1, 8, "s"), side(Role::Listener, 2, 9, "s"));
         assert_eq!(talk(&mut connector, &mut listener, 1000).1, Err(HandshakeError::OtherCluster));
         let (mut connector, mut listener) = (side(Role::Connector, 1, 8, "s"), side(Role::Listener, 1, 8, "s"));
-        assert_eq!(talk(&mut connector, &mut listener, 1000).1, Err(HandshakeError::Itself));
+        let itself = Err(HandshakeError::Itself);
+        assert_eq!(talk(&mut connector, &mut listener, 1000), (itself.clone(), itself));
     }
 
     #[test]
