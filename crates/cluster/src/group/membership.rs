@@ -87,7 +87,9 @@ impl Group {
         }
         let Some(Desired { mut voters, mut learners }) = self.desired.clone() else { return };
         let configuration = self.configuration().clone();
-        if voters.iter().filter(|voter| !lost.contains(voter)).count() >= MIN_VOTERS {
+        // A sole voter confirms messages from one disk, so a second one is worth having without a third.
+        let enough = MIN_VOTERS.min(configuration.voters.len() + 1);
+        if voters.iter().filter(|voter| !lost.contains(voter)).count() >= enough {
             learners
                 .extend(voters.extract_if(.., |voter| lost.contains(voter) && !configuration.voters.contains(voter)));
         }

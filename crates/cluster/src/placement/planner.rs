@@ -76,16 +76,29 @@ pub struct Planner<'a> {
 
 type Records = BTreeMap<GroupId, ShardRecord>;
 
-impl Planner<'_> {
-    /// The next record of every shard. While the members of a shard are unknown, only the pending recoveries take effect, and the result
-    /// is `None` without one. A recovery that waited could replace a shard that has regained its majority.
-    pub fn next_records(&self) -> Option<Records> {
-        self.plan_all_shards().or_else(|| {
-            let recovered = self.reports.keys().filter_map(|group| Some((*group, self.recovered_record(*group)?)));
-            Some(Records::from_iter(recovered)).filter(|records| !records.is_empty())
-        })
-    }
+/// The shards that one node is copying.
+#[derive(Clone, Copy, Default)]
+struct Incoming {
+    /// The number of those that count towards [`MAX_INCOMING_MOVES`].
+    moves: usize,
+    /// Their total size.
+    bytes: u64,
+}
 
+impl Incoming {
+    fn add(&mut self, record: &ShardRecord, report: &ShardReport) {
+        self.moves += usize::from(!has_only_its_founder(record));
+        self.bytes = self.bytes.saturating_add(report.bytes);
+    }
+}
+
+/// Whether a recovered shard needs its second replica. That copy waits for neither disk space nor other moves. It does not delay other
+/// moves either, because it can wait indefinitely for an intact copy of a message that is corrupt on the founder.
+fn has_only_its_founder(record: &ShardRecord) -> bool {
+    record.epoch > 0 && record.replicas.len() == 1 && record.target.len() > 1
+}
+
+impl Planner<'_> {
     /// The record of a shard with a valid request for a recovery.
     fn recovered_record(&self, group: GroupId) -> Option<ShardRecord> {
         let epoch = self.rules.shards.get(&group).map_or(0, |record| record.epoch) + 1;
@@ -94,11 +107,12 @@ impl Planner<'_> {
         Some(ShardRecord { epoch, founders, replicas, next, target: Vec::new() })
     }
 
-    fn plan_all_shards(&self) -> Option<Records> {
+    /// The next record of every shard whose members are known. The first plan waits for all shards, to avoid needless copies, and the
+    /// result is `None` meanwhile. A recovery ends that wait, because its shard has only one replica.
+    pub fn next_records(&self) -> Option<Records> {
         let stored = |group: &GroupId| (*group, self.rules.shards.get(group).cloned().unwrap_or_default());
         let mut records: Records = self.reports.keys().map(stored).collect();
         let is_partial = self.is_partial();
-        let mut must_plan = self.is_plan_outdated;
         for (group, record) in &mut records {
             let report = &self.reports[group];
             if let Some(recovered) = self.recovered_record(*group) {
@@ -112,10 +126,14 @@ impl Planner<'_> {
             } else if record.next.is_empty() {
                 record.replicas = report.configuration.members();
                 record.replicas.retain(|node| !self.rules.standbys.contains(node));
-                record.next = Some(record.replicas.clone()).filter(|replicas| !replicas.is_empty())?;
+                record.next.clone_from(&record.replicas);
             }
-            must_plan |= record.target.is_empty();
         }
+        records.retain(|_, record| !is_partial || !record.next.is_empty());
+        if records.len() < self.reports.len() && records.values().all(|record| record.epoch == 0) {
+            return None;
+        }
+        let must_plan = self.is_plan_outdated || records.values().any(|record| record.target.is_empty());
         let added = self.add_shards(&mut records, is_partial);
         if is_partial {
             if must_plan || !added.is_empty() {
@@ -174,7 +192,7 @@ impl Planner<'_> {
         if !are_running || founders.len() < self.factor.min(self.members.len()) {
             return Vec::new();
         }
-        let added: Vec<GroupId> = (records.len() as u32 + 1..=self.shards).map(GroupId).collect();
+        let added: Vec<GroupId> = (self.reports.len() as u32 + 1..=self.shards).map(GroupId).collect();
         let record = ShardRecord { founders: founders.to_vec(), ..ShardRecord::default() };
         records.extend(added.iter().map(|group| (*group, record.clone())));
         added
@@ -202,8 +220,7 @@ impl Planner<'_> {
 
     /// Cancels the moves whose receivers have failed, and starts further ones. The shards with the fewest running replicas go first.
     fn start_moves(&self, records: &mut Records) {
-        // For each node, the sizes of the shards that it is copying.
-        let mut incoming: BTreeMap<MemberId, Vec<u64>> = BTreeMap::new();
+        let mut incoming: BTreeMap<MemberId, Incoming> = BTreeMap::new();
         let mut idle = Vec::new();
         for (group, record) in records {
             // A shard without a leader cannot move, and must not delay the others.
@@ -217,7 +234,7 @@ impl Planner<'_> {
             let is_unsafe = record.next.iter().any(is_stuck) && record.replicas.iter().any(is_given_up);
             match record.incoming() {
                 Some(node) if has_failed(&node) || is_unsafe => record.next.clone_from(&record.replicas),
-                Some(node) => incoming.entry(node).or_default().push(report.bytes),
+                Some(node) => incoming.entry(node).or_default().add(record, report),
                 None if record.next.iter().any(is_stuck) => record.next.clone_from(&record.replicas),
                 None => {}
             }
@@ -234,13 +251,13 @@ impl Planner<'_> {
             let is_member = |node: &&MemberId| self.members.contains(node) || self.future_standbys.contains(node);
             let is_last_replica = record.replicas.iter().filter(is_member).count() == 1 && record.replicas.len() > 1;
             let has_room = |node: &MemberId| {
-                let copying = incoming.get(node).map_or(&[][..], Vec::as_slice);
-                let needed = copying.iter().fold(report.bytes, |sum, it| sum.saturating_add(*it));
-                copying.len() < MAX_INCOMING_MOVES && (is_last_replica || self.fits(*node, needed))
+                let Incoming { moves, bytes } = incoming.get(node).copied().unwrap_or_default();
+                let fits = is_last_replica || self.fits(*node, bytes.saturating_add(report.bytes));
+                has_only_its_founder(record) || moves < MAX_INCOMING_MOVES && fits
             };
             if let Some(next) = self.next_step(record, report, has_room) {
                 record.next = next;
-                record.incoming().into_iter().for_each(|node| incoming.entry(node).or_default().push(report.bytes));
+                record.incoming().into_iter().for_each(|node| incoming.entry(node).or_default().add(record, report));
             }
         }
     }

@@ -85,7 +85,7 @@ impl Model {
         for node in &self.members {
             let led =
                 self.rules.shards.iter().filter(|(it, _)| self.reports.get(it).is_some_and(|it| it.epoch.is_some()));
-            let incoming = led.filter(|(_, record)| record.incoming() == Some(*node));
+            let incoming = led.filter(|(_, record)| record.incoming() == Some(*node) && !is_single_copy(record));
             assert!(incoming.count() <= MAX_INCOMING_MOVES);
         }
         for (group, record) in &self.rules.shards {
@@ -388,8 +388,44 @@ fn a_recovery_does_not_wait_for_a_shard_with_unknown_members() {
     model.reports.insert(GroupId(2), ShardReport::default());
     model.recoveries.insert(GroupId(1), Recovery { epoch: 1, founder: member(4) });
     model.step(false);
-    assert_eq!(Vec::from_iter(model.rules.shards.keys().copied()), [GroupId(1)]);
     assert_eq!(model.rules.shards[&GroupId(1)].founders, [member(4)]);
+    model.converge();
+    assert_eq!(model.rules.shards[&GroupId(1)].replicas.len(), 3);
+    assert!(!model.rules.shards.contains_key(&GroupId(2)));
+}
+
+fn is_single_copy(record: &ShardRecord) -> bool {
+    record.epoch > 0 && record.replicas.len() == 1
+}
+
+#[test]
+fn the_second_copy_of_a_recovered_shard_does_not_wait_for_space_or_other_moves() {
+    let mut model = Model::new(4, 3, 5);
+    model.converge();
+    model.room = model.members.iter().map(|node| (*node, 0)).collect();
+    model.recoveries = model.reports.keys().map(|group| (*group, Recovery { epoch: 1, founder: member(4) })).collect();
+    model.step(false);
+    model.step(false);
+    assert_eq!(model.rules.shards.values().filter(|record| record.incoming().is_some()).count(), 12);
+}
+
+#[test]
+fn copies_of_recovered_shards_do_not_delay_other_moves() {
+    let mut model = Model::new(4, 3, 5);
+    let nodes = |ids: &[u64]| Vec::from_iter(ids.iter().copied().map(member));
+    for (group, report) in &mut model.reports {
+        // The first two shards have been recovered on node 1. All lack a replica on node 4.
+        let (epoch, replicas, next) = match group.0 {
+            1 | 2 => (1, nodes(&[1]), nodes(&[1, 4])),
+            _ => (0, nodes(&[1, 2]), nodes(&[1, 2])),
+        };
+        (report.epoch, report.configuration) = (Some(epoch), Configuration::of_voters(replicas.iter().copied()));
+        let record = ShardRecord { epoch, founders: Vec::new(), replicas, next, target: nodes(&[1, 2, 4]) };
+        model.rules.shards.insert(*group, record);
+    }
+    model.step(false);
+    let others = model.rules.shards.values().filter(|record| record.epoch == 0 && record.incoming().is_some());
+    assert_eq!(others.count(), MAX_INCOMING_MOVES);
 }
 
 #[test]
