@@ -63,8 +63,6 @@ impl FeatureLevel {
     pub const SHARED_FETCH: Self = Self(20);
     /// The connections with a full delivery window in the request that starts a forwarding session.
     pub const FULL_WINDOWS: Self = Self(21);
-    /// The fetch request for a node's record of lost messages.
-    pub const LOSS_RECORDS: Self = Self(21);
     /// The sender's applied metadata index in forwarded changes.
     pub const FENCED_CHANGES: Self = Self(21);
     /// Conditional changes of users and virtual hosts in the metadata log.

@@ -7,14 +7,11 @@ use cluster::{ClusterError, EpochMembers, MemberId, epoch_of};
 use durable::shard_group;
 use replication::ClosedGroup;
 use runtime::abort_on_panic;
-use shards::{Shards, has_loss_record, save_replica};
-use tokio::time::Instant;
+use shards::{Shards, save_replica};
 use topology::ShardId;
 
 /// The delay before a manager repeats a step that had to wait.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a former replica waits for the nodes that can have a record of lost messages. It then saves its messages.
-const LOSS_RECORD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Starts a manager for each shard, including those that are added later. The node must have opened its groups.
 pub(crate) async fn manage_shards(shards: Arc<Shards>) {
@@ -148,14 +145,8 @@ impl ShardManager {
         match group.is_committed_in_epoch(epoch, last, &members).await {
             None => Ok(false),
             Some(false) => Ok(self.discard().await),
-            // No node gives up a message without asking the standbys.
-            Some(true)
-                if !self.shards.peers().is_standby(me)
-                    && self.may_have_lost_messages().await
-                    && !save_replica(&self.shards, shard).await =>
-            {
-                Ok(false)
-            }
+            // The new epoch can have given up messages that were corrupt on its founder. It asks the standbys before it does that.
+            Some(true) if !self.shards.peers().is_standby(me) && !save_replica(&self.shards, shard).await => Ok(false),
             Some(true) => {
                 let members = EpochMembers { epoch, configuration, configured_at };
                 let has_joined = membership.join_epoch(shard, &members, last)?;
@@ -167,11 +158,11 @@ impl ShardManager {
         }
     }
 
-    /// Deletes a fenced replica. It saves the messages first, unless the new epoch has all of them. Returns `false` if that has to wait.
+    /// Deletes a fenced replica. It saves the messages first, because the new epoch can lack any of them. Returns `false` if that has to wait.
     async fn discard(&self) -> bool {
         let group = self.shards.groups().handle(shard_group(self.shard));
         let is_deleted = self.may_discard()
-            && (self.is_contained_in_new_epoch().await || save_replica(&self.shards, self.shard).await)
+            && (group.last_position().is_none() || save_replica(&self.shards, self.shard).await)
             // The save takes time, in which the shard can have been recovered again.
             && self.may_discard()
             && !matches!(self.next_step(), Some(Step::FoundEpoch) | None)
@@ -180,38 +171,6 @@ impl ShardManager {
             tracing::warn!(shard = %self.shard, "discarded this node's state of a shard that recover_shard has replaced");
         }
         is_deleted
-    }
-
-    /// Whether the new epoch may have given up messages that were corrupt on its founder. The node with that record can have left the
-    /// shard since, so all connected nodes are asked.
-    async fn may_have_lost_messages(&self) -> bool {
-        let (peers, deadline) = (self.shards.peers(), Instant::now() + LOSS_RECORD_TIMEOUT);
-        while Instant::now() < deadline {
-            let (announced, connected) = (self.shards.table().announcement(self.shard), peers.connected());
-            let is_reachable = |voter: &MemberId| *voter == peers.me() || connected.contains(voter);
-            if announced.is_none_or(|it| it.status.configuration.voters.iter().all(is_reachable))
-                && let Some(has_record) = has_loss_record(self.shards.context(), self.shard, &connected).await
-            {
-                return has_record;
-            }
-            tokio::time::sleep(RETRY_INTERVAL).await;
-        }
-        true
-    }
-
-    /// Whether the fenced replica is empty, or the new epoch has committed its last entry and has lost no message since.
-    async fn is_contained_in_new_epoch(&self) -> bool {
-        let group = self.shards.groups().handle(shard_group(self.shard));
-        let Some(last) = group.last_position() else { return true };
-        let announced = self.shards.table().announcement(self.shard);
-        let mut members = announced.map(|it| it.status.configuration.members()).unwrap_or_default();
-        members.extend(self.shards.membership().shard_map().voters(shard_group(self.shard)));
-        members.sort_unstable();
-        members.dedup();
-        let connected = self.shards.peers().connected();
-        members.retain(|member| connected.contains(member));
-        group.is_committed_in_epoch(self.shards.membership().epoch(self.shard), last, &members).await == Some(true)
-            && !self.may_have_lost_messages().await
     }
 
     /// A fenced replica stays while the founder has the only copy of the new epoch, unless this node is to receive the second one.

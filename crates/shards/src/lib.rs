@@ -49,7 +49,6 @@ pub use context::loss_record::Loss;
 pub use context::outages::Outages;
 pub use context::places::Place;
 pub use context::{PendingDeadLetter, ShardContext, ShardSettings};
-pub use fetch::has_loss_record;
 pub use fetch::streams::protocol::{FetchedChunks, StreamLookup};
 pub use fetch::streams::{
     await_stream_offset, fetch_stream_chunks, look_up_in_stream, status_of_stream, stream_statuses,

@@ -249,6 +249,29 @@ fn a_recovery_invalidates_deduplication_keys_and_selections() {
 }
 
 #[test]
+fn a_recovered_shard_gets_a_second_voter_while_its_third_is_down() {
+    let mut cluster = Cluster::start_many(&vec!["cluster.lost_after = 3000\n".to_owned(); 4], |_| ());
+    let voters = |node: &Node| -> Vec<Vec<usize>> {
+        shards(node).iter().map(|shard| names(&shard["voters"]).into_iter().map(number_of).collect()).collect()
+    };
+    await_all_data(&cluster, 0, 4);
+    let mut all = Vec::new();
+    eventually("the votes are spread", || {
+        all = voters(cluster.node(0));
+        all.iter().all(|it| it.len() == 3) && (0..4).all(|node| all.iter().any(|it| !it.contains(&node)))
+    });
+    // The metadata has the voters of shard 0, and keeps its majority.
+    let down = [all[0][0], (0..4).find(|node| !all[0].contains(node)).expect("one node has no vote")];
+    let shard = all.iter().position(|it| down.iter().all(|node| it.contains(node))).expect("both vote in a shard");
+    down.into_iter().for_each(|node| cluster.kill(node));
+    let node = cluster.node(all[0][1]);
+    eventually("the shard is recovered", || {
+        node.ctl(&["recover_shard", &shard.to_string(), "--accept-loss"]).status.success()
+    });
+    eventually("both running nodes vote", || voters(node)[shard] == all[0][1..]);
+}
+
+#[test]
 fn a_former_replica_saves_a_queue_that_was_deleted_after_the_recovery() {
     let (mut cluster, voters) = start();
     let (observer, queue) = recover_from_outdated_voter(&mut cluster, &voters);
@@ -258,32 +281,6 @@ fn a_former_replica_saves_a_queue_that_was_deleted_after_the_recovery() {
     await_discard(node);
     let problems = String::from_utf8_lossy(&node.ctl(&["problems"]).stdout).into_owned();
     assert!(problems.contains("has messages of a queue that the cluster does not have"), "{problems}");
-}
-
-#[test]
-fn a_former_replica_saves_nothing_if_the_recovered_shard_has_its_log() {
-    // A node also saves its messages if another node responds late, which load can cause.
-    assert!((0..3).any(|_| !former_replica_saves_messages()));
-}
-
-/// Recovers a shard that has the whole log of a stopped replica, and starts that replica's node.
-fn former_replica_saves_messages() -> bool {
-    let (mut cluster, voters) = start();
-    let observer = (0..5).find(|node| !voters.contains(node)).expect("two nodes have no replica");
-    publish_to_all(cluster.node(observer), SHARDS, "first");
-    await_all_data(&cluster, observer, 6);
-    // The first node's log is a prefix of the survivor's.
-    cluster.stop(voters[0]);
-    publish_to_all(cluster.node(observer), SHARDS, "second");
-    cluster.kill(voters[1]);
-    let succeeds = |command: &[&str]| cluster.node(observer).ctl(command).status.success();
-    eventually("the shard is recovered", || succeeds(&["recover_shard", "0", "--accept-loss"]));
-    cluster.start_one(voters[0]);
-    let node = cluster.node(voters[0]);
-    eventually("the node has compared its log", || {
-        [DISCARDED, "kept this node's replica"].iter().any(|text| node.log().contains(text))
-    });
-    node.log().contains("saved the messages of a discarded replica")
 }
 
 #[test]
@@ -311,6 +308,16 @@ fn a_former_replica_saves_a_message_that_was_corrupt_on_the_survivor() {
         running.next().is_some_and(|node| cluster.node(node).log().contains("corrupt on every replica"))
     });
 
+    // The node with the record of that loss can be down, removed or replaced when the former replica returns.
+    for number in (0..5).filter(|node| !voters[..2].contains(node)) {
+        let snapshots = cluster.node(number).data_dir().join("snapshots");
+        cluster.stop(number);
+        let is_loss_record =
+            |path: &&PathBuf| path.file_name().is_some_and(|it| it.as_encoded_bytes().starts_with(b"last-loss."));
+        for record in backlog::files(&snapshots, ".snapshot").iter().filter(is_loss_record) {
+            std::fs::remove_file(record).expect("the file exists");
+        }
+    }
     cluster.start_missing();
     let node = cluster.node(voters[0]);
     eventually("the node has compared its log", || {

@@ -70,24 +70,6 @@ async fn request(context: &ShardContext, source: MemberId, request: Bytes) -> Op
     peers.request_data(source, PeerRequest::Fetch(request), timeout).await.map(Bytes::from)
 }
 
-/// Whether one of these members has given up corrupt messages. Returns `None` if that is unknown because a member does not respond.
-/// Members of earlier releases are not asked.
-pub async fn has_loss_record(context: &ShardContext, shard_id: ShardId, members: &[MemberId]) -> Option<bool> {
-    let (peers, mut result) = (context.peers(), Some(false));
-    let encoded = Request { shard_id, index: 0, wanted: Wanted::LossRecord, epoch: 0 }.encode();
-    for &member in
-        members.iter().filter(|it| **it != peers.me() && peers.peer_supports(**it, FeatureLevel::LOSS_RECORDS))
-    {
-        let response = request(context, member, encoded.clone()).await;
-        match response.and_then(|response| Response::decode(&response)).map(|response| response.data) {
-            Some(Data::HasLossRecord(true)) => return Some(true),
-            Some(Data::HasLossRecord(false)) => {}
-            _ => result = None,
-        }
-    }
-    result
-}
-
 /// The nodes that have a replica of a shard, or may have one.
 ///
 /// This node's Raft configuration and its metadata can each be behind, so a member is omitted only if both omit it. A former replica

@@ -36,7 +36,7 @@ pub(crate) enum Wanted {
     },
     /// It requires `FeatureLevel::SHARED_FETCH`.
     Identities(Vec<Span>),
-    /// It requires `FeatureLevel::LOSS_RECORDS`. The responder needs no replica.
+    /// Only earlier releases send it. The responder needs no replica.
     LossRecord,
 }
 
