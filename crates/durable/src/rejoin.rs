@@ -197,12 +197,14 @@ impl PendingRepair {
         Some(Identity::load(fs, &quarantine_path(dir, self.quarantine)).ok()??.node)
     }
 
-    /// Prunes the quarantined log unless it [has a replaced shard](has_replaced_shard), and deletes the record.
+    /// Prunes the quarantined log, and deletes the record. The log stays complete if it can have the only copy of messages: if it
+    /// [has a replaced shard](has_replaced_shard), or if the segments were quarantined too.
     ///
     /// # Errors
     /// A file cannot be deleted.
     pub fn finish(&self, dir: &Path) -> io::Result<()> {
-        if !has_replaced_shard(&quarantine_path(dir, self.quarantine)) {
+        let quarantine = quarantine_path(dir, self.quarantine);
+        if !has_replaced_shard(&quarantine) && !may_contain(&quarantine, "segments") {
             self.prune_log(dir)?;
         }
         ignore_missing(fs::remove_file(dir.join(PENDING_REPAIR)))
@@ -231,7 +233,11 @@ impl PendingRepair {
 /// Whether a quarantine directory has the mark of [`Rejoin::mark_replaced_shard`], or a read error may hide it.
 #[must_use]
 pub fn has_replaced_shard(quarantine: &Path) -> bool {
-    quarantine.join(REPLACED_SHARD).try_exists().unwrap_or_else(|error| error.kind() != ErrorKind::NotADirectory)
+    may_contain(quarantine, REPLACED_SHARD)
+}
+
+fn may_contain(dir: &Path, name: &str) -> bool {
+    dir.join(name).try_exists().unwrap_or_else(|error| error.kind() != ErrorKind::NotADirectory)
 }
 
 /// The size of the segments and streams of a data directory.
@@ -325,6 +331,16 @@ mod tests {
         drop(crate::open_snapshots(dir.path()).unwrap());
         assert_eq!(Identity::load(&DiskFs, dir.path()).unwrap(), Some(old));
         assert_eq!(LOG_FILES.map(|file| dir.path().join(file).exists()), [true, true, true, false]);
+    }
+
+    #[test]
+    fn a_finished_repair_keeps_the_whole_log_of_an_unverified_history() {
+        let (dir, _, rejoin) = staged();
+        fs::create_dir(dir.path().join("segments")).unwrap();
+        rejoin.quarantine_messages().unwrap();
+        let quarantine = rejoin.commit(dir.path().join("log/1.log"), String::new()).unwrap();
+        PendingRepair::load(&DiskFs, dir.path()).unwrap().finish(dir.path()).unwrap();
+        assert_eq!(LOG_FILES.map(|file| quarantine.join(file).exists()), [true, true, true, false]);
     }
 
     #[test]
