@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::MemberId;
-use cluster::formation::Id;
+use cluster::formation::{Announcement, Id, Standing};
 use cluster::link::{Established, HandshakeError, Local, Role, Secret};
 use cluster::wire::{Class, encode_user};
 use metadata::NodeRecord;
@@ -17,6 +17,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::Driver;
+use super::peek::peek;
 use super::receiver::SharedReceiver;
 use crate::former_cluster::FormerCluster;
 use crate::transport::{
@@ -247,12 +248,14 @@ impl Driver {
                     self.refuse(reader, writer, node, NodeMessage::Nodes(Vec::new())).await;
                 }
             }
-            Ok(Ok((.., established))) if role == Role::Connector && self.is_unknown_new_node(&established) => {
-                tracing::warn!(%peer, node = established.name, "a new node with an unknown name has a member's address; ignoring it");
-                tokio::time::sleep(HANDSHAKE_TIMEOUT).await;
-            }
             Ok(Ok((mut reader, writer, mut established))) => {
                 drop(permit);
+                if role == Role::Connector && self.is_unknown_new_node(&mut reader, &mut established).await {
+                    tracing::warn!(%peer, node = established.name, "a new node with an unknown name has a member's address; ignoring it");
+                    drop((reader, writer));
+                    tokio::time::sleep(HANDSHAKE_TIMEOUT).await;
+                    return false;
+                }
                 if !self.await_sole_process(&mut reader, role, &mut established).await {
                     return false;
                 }
@@ -278,14 +281,22 @@ impl Driver {
 
     /// Whether a node has no cluster yet, and a name that this member does not know. It would join the cluster that contacts it, but it can
     /// belong to another installation with the same secret. If it is meant to join this cluster, it connects by itself.
-    fn is_unknown_new_node(&self, peer: &Established) -> bool {
+    async fn is_unknown_new_node(&self, reader: &mut Reader, peer: &mut Established) -> bool {
         // A node list can name a node without its host.
         let is_short_form = |short: &str, full: &str| full.split_once('@').is_some_and(|(prefix, _)| prefix == short);
         let is_same =
             |name: &str| name == peer.name || is_short_form(name, &peer.name) || is_short_form(&peer.name, name);
-        peer.cluster == [0; 16]
-            && !self.peers.members().is_empty()
-            && !self.membership.neighbours().keys().any(|name| is_same(name))
+        let is_unknown = !self.membership.neighbours().keys().any(|name| is_same(name));
+        if peer.cluster != [0; 16] || !is_unknown || self.membership.formation().is_forming() {
+            return false;
+        }
+        // The handshake of a recovered node names no cluster either, but its announcement does.
+        let node = peer.node;
+        let standing = |message| match message {
+            NodeMessage::Formation(bytes) => Announcement::decode(&bytes, node).ok().map(|sent| sent.standing),
+            _ => None,
+        };
+        !matches!(peek(reader, peer, self.peers.me(), standing).await, Ok(Some(Standing::Member(_))))
     }
 
     /// Announces this cluster to a node of another one, which closes the link at the `last` message. Everything that it sends is discarded.

@@ -2,6 +2,7 @@
 
 mod connections;
 mod foreign_callers;
+mod peek;
 mod receiver;
 mod second_process;
 

@@ -6,19 +6,16 @@
 use std::time::Duration;
 
 use cluster::MemberId;
-use cluster::link::{Established, Inbox, Role};
-use cluster::wire::PeerMessage;
-use tokio::io::AsyncReadExt as _;
-use tokio::time::{sleep, timeout};
+use cluster::link::{Established, Role};
+use tokio::time::sleep;
 
+use super::peek::peek;
 use super::{Driver, STATUS_INTERVAL};
-use crate::transport::{HANDSHAKE_TIMEOUT, Reader};
+use crate::transport::Reader;
 use crate::wire::NodeMessage;
 
 /// How often a waiting link checks whether the old one has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The most input that is searched for a status. A node sends its status as soon as it has a link.
-const MAX_SEARCHED_BYTES: usize = 1 << 20;
 
 impl Driver {
     /// Waits until no other process has a link as the peer's member. Returns `false` if the new link must be closed.
@@ -30,9 +27,9 @@ impl Driver {
         // Only the listener reads first, because both sides can have an old link.
         let incarnation = match role {
             Role::Connector => None,
-            Role::Listener => match timeout(HANDSHAKE_TIMEOUT, read_incarnation(reader, peer, self.peers.me())).await {
-                Ok(Ok(incarnation)) => incarnation,
-                _ => return false,
+            Role::Listener => match peek(reader, peer, self.peers.me(), incarnation_of).await {
+                Ok(incarnation) => incarnation,
+                Err(_) => return false,
             },
         };
         let other_process = || {
@@ -57,30 +54,9 @@ impl Driver {
     }
 }
 
-/// The incarnation in the peer's first status. The input stays in `peer.rest`.
-async fn read_incarnation(reader: &mut Reader, peer: &mut Established, me: MemberId) -> std::io::Result<Option<u64>> {
-    let (mut inbox, mut input, mut buffer) = (Inbox::default(), peer.rest.to_vec(), vec![0; 4096]);
-    inbox.input(&input);
-    let incarnation = loop {
-        match inbox.next_message().map_err(std::io::Error::other)? {
-            Some((_, bytes)) => {
-                if let Ok(PeerMessage::User(body)) = cluster::wire::decode(&bytes, MemberId::of(peer.node), me)
-                    && let Ok(NodeMessage::NodeStatus { run, .. }) = NodeMessage::decode(&body)
-                {
-                    break Some(run);
-                }
-            }
-            None if input.len() > MAX_SEARCHED_BYTES => break None,
-            None => {
-                let count = reader.read(&mut buffer).await?;
-                if count == 0 {
-                    return Err(std::io::ErrorKind::UnexpectedEof.into());
-                }
-                inbox.input(&buffer[..count]);
-                input.extend_from_slice(&buffer[..count]);
-            }
-        }
-    };
-    peer.rest = input.into();
-    Ok(incarnation)
+fn incarnation_of(message: NodeMessage) -> Option<u64> {
+    match message {
+        NodeMessage::NodeStatus { run, .. } => Some(run),
+        _ => None,
+    }
 }
