@@ -689,6 +689,12 @@ pub fn is_unused(dir: &Path) -> bool {
     !dir.join(COMMITTED).exists() && holds_data(&DiskFs, dir).is_ok_and(|holds_data| !holds_data)
 }
 
+/// The node ID in a data directory. `None` if it has no readable identity.
+#[must_use]
+pub fn stored_node_id(dir: &Path) -> Option<[u8; 16]> {
+    Some(Identity::load(&DiskFs, dir).ok()??.node)
+}
+
 /// Whether a node has used the data directory.
 fn holds_data(fs: &dyn FileSystem, dir: &Path) -> Result<bool, StorageError> {
     for part in DIRECTORIES.map(|part| dir.join(part)) {

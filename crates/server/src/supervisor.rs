@@ -18,12 +18,12 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use broker::{Caller, FormerCluster};
-use tokio::sync::{Mutex, MutexGuard, oneshot, watch};
+use tokio::sync::{Mutex, MutexGuard, RwLock, oneshot, watch};
 use tokio::task::JoinHandle;
 
 pub(crate) use self::reload::Reloader;
 pub(crate) use self::repair::{TimeSuperseded, is_restartable};
-use self::stored::Stored;
+use self::stored::{DataId, Stored};
 use crate::config::{Config, ListenAddress};
 use crate::ctl::{Control, Listener, Names};
 use crate::listeners;
@@ -89,6 +89,8 @@ pub(crate) struct Supervisor {
     has_failed_to_leave: AtomicBool,
     /// Locked while a command runs.
     state: Mutex<State>,
+    /// Read-locked while the node restarts its broker without a command.
+    restarting: RwLock<()>,
     /// Locked during `join_cluster`, which can stop and start the broker. Locked before `state`.
     joining: Mutex<()>,
     /// The task that holds the inter-node port for the CLI while the broker is stopped. Locked after `state`.
@@ -143,6 +145,7 @@ pub(crate) async fn run(
         was_member: AtomicBool::new(false),
         has_failed_to_leave: AtomicBool::new(false),
         state,
+        restarting: RwLock::default(),
         joining: Mutex::default(),
         cli_listener: Mutex::default(),
     });
@@ -337,6 +340,7 @@ impl Supervisor {
     }
 
     async fn grow(&self) -> anyhow::Result<()> {
+        let _restarting = self.restarting.read().await;
         if self.stop().await? == Done::Before {
             // An operator has stopped the broker.
             return Ok(());
@@ -424,8 +428,8 @@ impl Supervisor {
     async fn launch(&self) -> Done {
         let mut state = self.state.lock().await;
         let State::Stopped(before) = &mut *state else { return Done::Before };
-        let is_complete = broker::is_unused(&self.config.data_dir);
-        let before = Stored { is_complete, was_emptied: false, ..std::mem::take(before) };
+        before.validate(&self.config.data_dir);
+        let before = Stored { is_complete: before.data == DataId::Unused, ..std::mem::take(before) };
         self.close_cli_listener().await;
         let (stop, shutdown) = self.shutdown.with_order();
         let (mut config, files) = (self.effective_config(), self.files.clone());
@@ -464,7 +468,7 @@ impl Supervisor {
         let mut state = self.state.lock().await;
         let State::Running { stop, ended, before } = &mut *state else { return Ok(Done::Before) };
         let mut phase = self.phase.subscribe();
-        // The summary is known once the broker has read its data. If that failed, the previous summary still applies.
+        // The summary is known once the broker has read its data. If that failed, the previous summary applies unless the data has changed.
         let broker = phase.wait_for(|phase| !phase.is_early()).await.ok().and_then(|phase| phase.broker().cloned());
         let mut stored = match broker {
             Some(broker) => {
@@ -475,7 +479,8 @@ impl Supervisor {
                     () = shutdown.requested() => Stored::without_counts(&broker),
                     stored = Stored::by(&broker) => stored,
                 };
-                Stored { is_complete: stored.is_complete || before.is_complete, ..stored }
+                let data = DataId::of(&self.config.data_dir);
+                Stored { is_complete: stored.is_complete || before.is_complete, data, ..stored }
             }
             None => std::mem::take(before),
         };
@@ -496,16 +501,17 @@ impl Supervisor {
         Ok(Done::Now)
     }
 
-    /// Locks the state for a command that can delete data. A repair holds the lock between two brokers, and the node still counts as running.
+    /// Locks the state for a command that can delete data. The node counts as running between two brokers of a repair or a restart.
     async fn lock_unless_starting(&self) -> Result<MutexGuard<'_, State>, Refused> {
         if self.phase().is_early() {
             return Err(Refused::Running);
         }
         let mut state = self.state.lock().await;
-        // An operator can undo a reset by moving the data back while the process runs.
-        if matches!(&*state, State::Stopped(stored) if stored.was_emptied) && !broker::is_unused(&self.config.data_dir)
-        {
-            *state = State::Stopped(Stored::default());
+        if self.restarting.try_write().is_err() {
+            return Err(Refused::Running);
+        }
+        if let State::Stopped(stored) = &mut *state {
+            stored.validate(&self.config.data_dir);
         }
         Ok(state)
     }

@@ -47,6 +47,25 @@ fn are_running(status: &str, names: &[&str]) -> bool {
     running.is_some_and(|running| running.split_whitespace().eq(names.iter().copied()))
 }
 
+#[test]
+fn a_reset_is_refused_while_a_single_node_restarts_in_cluster_mode() {
+    let [a, b] = ["a@one", "b@two"].map(|name| {
+        let address = free_address().to_string();
+        let arguments = ["--node-name", name, "--cluster-listen", &address].map(Into::into).into();
+        let environment = vec![("RABBITMQ_ERLANG_COOKIE".into(), "XNSAFQUYWKZPLMDJRHTV".into())];
+        (Node::start_as(Setup { arguments, environment, ..Setup::default() }), address)
+    });
+    fill(&a.0, "q", 20);
+    // It does not answer connection.close, which prolongs the restart.
+    let _client = Wire::open(&a.0);
+    std::thread::scope(|scope| {
+        scope.spawn(|| join(&b.0, &a.1));
+        eventually("the restart begins", || a.0.log().contains("restarting in cluster mode"));
+        a.0.ctl_fails(&["reset"]);
+    });
+    Wire::open(&a.0).has_ready("q", 20);
+}
+
 /// Nodes that know of no others, started with Erlang's cookie as scripts for RabbitMQ have it: the first is a cluster when the second asks.
 #[test]
 fn others_join_a_node_that_was_alone_and_have_all_that_it_had() {

@@ -377,19 +377,50 @@ fn a_reset_does_not_complete_a_pending_recovery() {
 
 #[test]
 fn a_join_does_not_delete_data_that_was_moved_back_after_a_forced_reset() {
+    assert_join_notices_data_that_was_moved_back(&["stop_app", "force_reset"]);
+}
+
+#[test]
+fn a_join_does_not_delete_data_that_has_replaced_that_of_an_empty_node() {
+    assert_join_notices_data_that_was_moved_back(&["stop_app", "force_reset", "start_app", "stop_app"]);
+}
+
+fn assert_join_notices_data_that_was_moved_back(commands: &[&str]) {
     let mut cluster = Cluster::empty();
     let [node, other] = ["a", "b"].map(|name| cluster.start_single(name));
     fill(cluster.node(node), "orders", "quorum", 3);
-    cluster.node(node).ctl_ok(&["stop_app"]);
-    cluster.node(node).ctl_ok(&["force_reset"]);
+    commands.iter().for_each(|command| _ = cluster.node(node).ctl_ok(&[command]));
     let dir = data_dir(&cluster, node);
     for entry in std::fs::read_dir(dir.join("before-reset-1")).expect("the data is kept").flatten() {
-        std::fs::rename(entry.path(), dir.join(entry.file_name())).expect("the file is moved back");
+        let target = dir.join(entry.file_name());
+        if target.is_dir() {
+            std::fs::remove_dir_all(&target).expect("the new directory is removed");
+        }
+        std::fs::rename(entry.path(), target).expect("the file is moved back");
     }
     let (_, error) = cluster.node(node).ctl_fails(&["join_cluster", cluster.address(other)]);
     assert!(error.contains("1 durable queues"), "{error}");
     cluster.node(node).ctl_ok(&["start_app"]);
     assert_eq!(cluster.node(node).ctl_ok(&["list_queues", "-s", "messages"]), "3\n");
+}
+
+#[test]
+fn a_node_does_not_join_a_node_that_waits_for_its_admission() {
+    let mut cluster = Cluster::empty();
+    let [a, b] = ["a", "b"].map(|name| cluster.start_single(name));
+    cluster.node(b).ctl_ok(&["add_vhost", "kept"]);
+    cluster.node(a).ctl_ok(&["stop_app"]);
+    cluster.node(a).ctl_ok(&["join_cluster", cluster.address(b)]);
+    cluster.node(b).ctl_ok(&["stop_app"]);
+    std::thread::scope(|scope| {
+        scope.spawn(|| cluster.node(a).ctl(&["start_app"]));
+        let (_, error) = cluster.node(b).ctl_fails(&["join_cluster", cluster.address(a)]);
+        assert!(error.contains("has joined this node"), "{error}");
+        cluster.node(b).ctl_ok(&["start_app"]);
+    });
+    eventually("the node has the definitions", || {
+        cluster.node(a).ctl(&["list_permissions", "-p", "kept"]).status.success()
+    });
 }
 
 #[test]
@@ -464,6 +495,26 @@ fn a_recovery_that_fails_on_a_corrupt_log_keeps_the_files_of_a_stream() {
     (500_000..600_000).step_by(10_000).for_each(|offset| backlog::flip(&file, offset));
     assert_recovers(&cluster, data_dir(&cluster, 0));
     backlog::assert_has_all(&crate::damage_of_clusters::accepting_once(&cluster, 0), "stream", COUNT);
+}
+
+#[test]
+fn a_renamed_survivor_dismisses_a_former_member() {
+    let mut cluster = Cluster::start();
+    // The former member then knows the names of all members from its metadata snapshot.
+    for round in 0..100 {
+        cluster.node(1).ctl_ok(&["set_global_parameter", "filler", &format!("\"{round}{}\"", "x".repeat(50_000))]);
+    }
+    cluster.is_whole();
+    (0..3).for_each(|number| cluster.kill(number));
+    assert_recovers(&cluster, data_dir(&cluster, 0));
+    let mut setup = cluster.setup(0).clone();
+    for (flag, value) in [("--node-name", "x".to_owned()), ("--peers", format!("x={}", cluster.address(0)))] {
+        let position = setup.arguments.iter().position(|it| it == flag).expect("the node has that flag");
+        setup.arguments[position + 1] = value.into();
+    }
+    let _survivor = Node::start_as(setup);
+    let refusal = Node::try_start(cluster.setup(1).clone()).err().expect("a former member does not start");
+    assert!(refusal.reason().contains("the cluster was recovered from node x"), "{}", refusal.reason());
 }
 
 #[test]

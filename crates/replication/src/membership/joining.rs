@@ -8,10 +8,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use cluster::MemberId;
-use cluster::formation::{Announcement, Id, Standing};
+use cluster::formation::{Agreement, Announcement, Founder, Id, Standing};
 use cluster::link::{Established, HandshakeError, Inbox, Local, Role};
 use cluster::wire::PeerMessage;
-use durable::{erase, open_snapshots};
+use durable::{erase, open_snapshots, stored_node_id};
 use inboxes::FeatureLevel;
 use storage::StorageError;
 use tokio::io::AsyncReadExt as _;
@@ -76,6 +76,12 @@ pub enum JoinError {
         /// The address of that member.
         address: String,
     },
+    /// That node waits for this one to admit it, so this node has the only copy of their cluster.
+    #[error("the node at {address} has joined this node. Start this node with start_app instead")]
+    OwnCluster {
+        /// The address of the other node.
+        address: String,
+    },
     /// This node's configuration or data directory cannot be used.
     #[error(transparent)]
     Start(#[from] StartError),
@@ -93,6 +99,10 @@ impl From<StorageError> for JoinError {
 /// The node has not joined. Its data is unchanged unless the disk has failed.
 pub async fn join_cluster(own: &ClusterSettings, data_dir: &Path, address: &str) -> Result<(), JoinError> {
     let (cluster, contacts) = find_cluster(own, address, Duration::ZERO).await?;
+    let founded_by = |node| Agreement::of(vec![Founder { name: own.name.clone(), node }]).cluster;
+    if stored_node_id(data_dir).map(founded_by) == Some(cluster) {
+        return Err(JoinError::OwnCluster { address: address.to_owned() });
+    }
     erase(data_dir).map_err(StorageError::io("empty", data_dir))?;
     let (snapshots, _lock) = open_snapshots(data_dir)?;
     Ok(store_joined(&snapshots, cluster, &contacts)?)

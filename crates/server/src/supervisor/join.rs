@@ -3,7 +3,7 @@
 use anyhow::Context as _;
 use broker::{ClusterSettings, JoinError};
 
-use super::{Done, Refused, State, Stored, Supervisor};
+use super::{DataId, Done, Refused, State, Stored, Supervisor};
 use crate::config::node_address;
 use crate::node_settings;
 
@@ -45,9 +45,9 @@ impl Supervisor {
             if !was_running {
                 broker::check_join(own, &address).await.map_err(explain)?;
             }
-            stored.was_emptied = false;
             // As in RabbitMQ, the cluster's definitions replace the node's own.
             broker::join_cluster(&settings, &address).await.map_err(explain)?;
+            stored.data = DataId::of(&config.data_dir);
             if self.config.cluster.secret_file.is_none() {
                 broker::mark_grown(&config.data_dir, true).with_context(|| config.data_dir.display().to_string())?;
             }

@@ -41,6 +41,7 @@ impl Supervisor {
 
     /// Stops the broker, repairs the cause of `error`, and starts the broker again.
     pub(super) async fn restart_after(&self, error: anyhow::Error) -> anyhow::Result<()> {
+        let _restarting = self.restarting.read().await;
         // An operator may have stopped the broker meanwhile. Its next start finds the same fault.
         if self.stop().await? == Done::Now {
             self.repair(error).await?;

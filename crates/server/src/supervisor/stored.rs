@@ -1,5 +1,6 @@
 //! What a stopped node knows about its data. `reset`, `force_reset` and `join_cluster` decide from it what they may delete.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,8 +26,26 @@ pub(super) struct Stored {
     pub(super) has_messages: bool,
     /// Whether the broker had applied its metadata log. Otherwise the data can have more nodes and queues.
     pub(super) is_complete: bool,
-    /// This process has emptied the data directory, and has written nothing to it since.
-    pub(super) was_emptied: bool,
+    /// The data that this summary describes.
+    pub(super) data: DataId,
+}
+
+/// Identifies the contents of a data directory. An operator can replace them while the process runs, for example to undo a reset.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum DataId {
+    Unused,
+    Node([u8; 16]),
+    #[default]
+    Unknown,
+}
+
+impl DataId {
+    pub(super) fn of(dir: &Path) -> Self {
+        match broker::is_unused(dir) {
+            true => Self::Unused,
+            false => broker::stored_node_id(dir).map_or(Self::Unknown, Self::Node),
+        }
+    }
 }
 
 impl Stored {
@@ -36,8 +55,16 @@ impl Stored {
         durable_queues: 0,
         has_messages: false,
         is_complete: true,
-        was_emptied: true,
+        data: DataId::Unused,
     };
+
+    /// Forgets everything if the directory no longer has the data that this summary describes.
+    pub(super) fn validate(&mut self, dir: &Path) {
+        let data = DataId::of(dir);
+        if data != self.data {
+            *self = Self { data, ..Self::default() };
+        }
+    }
 
     pub(super) async fn by(broker: &Arc<Broker>) -> Self {
         let mut stored = Self::without_counts(broker);
@@ -60,7 +87,7 @@ impl Stored {
             durable_queues: admin.durable_queue_count(),
             has_messages: true,
             is_complete,
-            was_emptied: false,
+            data: DataId::Unknown,
         }
     }
 
@@ -92,6 +119,7 @@ impl Supervisor {
         let loaded = spawn_with_runtime(move |runtime| runtime.block_on(Stored::load(&config)));
         let loaded = loaded.await.context("the broker panicked")?;
         *stored = loaded.context("this node cannot check what its data contains, so nothing was changed")?;
+        stored.data = DataId::of(&self.config.data_dir);
         Ok(())
     }
 }
