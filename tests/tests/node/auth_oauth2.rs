@@ -250,6 +250,42 @@ fn deliveries_in_flight_are_requeued_when_a_consumer_loses_its_read_permission()
 }
 
 #[test]
+fn a_consumer_that_loses_its_read_permission_leaves_the_shared_prefetch_intact() {
+    const PREFETCH: u16 = 20;
+    let issuer = Issuer::start();
+    let node = Node::start_with(&issuer.config(""));
+    let open = || Wire::open_with(&node, &with(issuer.token(HOUR, json!({ "scope": ALL }))));
+    let (mut owner, mut c) = (open(), open());
+    owner.call(queue_declare("q").with(|m| m.durable = true));
+    (0..5000).for_each(|_| _ = owner.publish("", "q", "job"));
+    owner.has_ready("q", 5000);
+    c.call(qos(PREFETCH).with(|m| m.global = true));
+    for round in 0..20 {
+        c.call(consume("q", "c"));
+        let mut received = 0;
+        loop {
+            match c.try_next().expect("the connection stays open") {
+                Next::Delivery(message) => {
+                    received += 1;
+                    c.send(ack(message.method.delivery_tag));
+                    if received == 30 + round {
+                        c.send_on(0, renew(issuer.token(HOUR, json!({"scope": "rabbitmq.write:*/*"}))));
+                    }
+                }
+                Next::Method(AMQPClass::Basic(basic::AMQPMethod::Cancel(_))) => break,
+                Next::Method(_) => {}
+            }
+        }
+        c.send_on(0, renew(issuer.token(HOUR, json!({ "scope": ALL }))));
+        c.expect_on::<connection::UpdateSecretOk>(0);
+    }
+    c.call(consume("q", "c"));
+    for _ in 0..PREFETCH {
+        assert!(matches!(c.try_next(), Some(Next::Delivery(_))));
+    }
+}
+
+#[test]
 fn scopes_of_other_forms_have_aliases() {
     let issuer = Issuer::start();
     let more = "auth_oauth2.additional_scopes_key = roles\nauth_oauth2.scope_aliases.developer = rabbitmq.configure:*/dev-*\n\

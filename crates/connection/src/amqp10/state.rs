@@ -370,6 +370,8 @@ impl Adapter<'_> {
         let temporary = match endpoint.links.remove(&handle) {
             Some(Link::Receiver { consumer, temporary, .. }) => {
                 self.session.abort_consumer(consumer);
+                // A consumer that the broker has cancelled keeps its deliveries, and its queue can still exist.
+                self.session.return_deliveries(number, consumer, queue::Outcome::Requeue);
                 temporary
             }
             Some(Link::Sender(sender)) => sender.temporary,

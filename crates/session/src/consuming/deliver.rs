@@ -68,7 +68,7 @@ impl Consuming {
     /// queue has requeued the message already and ignores this.
     #[cold]
     fn requeue_orphan(&mut self, cx: &mut Context, delivery: &Delivery) {
-        if let Some(&channel) = self.timed_out.get(&delivery.consumer.local) {
+        if let Some(&(channel, _)) = self.evicted.get(&delivery.consumer.local) {
             self.return_shared_prefetch(cx, channel, 1);
         }
         if let Some(record) = cx.queue_by_id(delivery.queue).filter(|_| !self.channels.is_empty()) {

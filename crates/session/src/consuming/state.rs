@@ -35,8 +35,9 @@ pub(crate) struct Consuming {
     pub(crate) responders: Responders,
     /// The consumers that the broker has cancelled and that the adapter does not know about yet.
     pub(super) cancelled: VecDeque<(u32, Option<Refusal>)>,
-    /// The consumers with a shared prefetch that a timeout has cancelled, with their channels. Their deliveries in flight hold places.
-    pub(super) timed_out: FxHashMap<u32, u16>,
+    /// The acknowledging consumers that the broker has detached without waiting for their queues, with their channels. Their deliveries in
+    /// flight must be requeued, and hold places in a shared prefetch.
+    pub(super) evicted: FxHashMap<u32, (u16, Holder)>,
     /// The earliest time at which a delivery can time out.
     pub(super) next_timeout: Option<Instant>,
     /// The cost of the deliveries that the adapter has taken and not yet written to the socket.
@@ -50,7 +51,7 @@ pub(crate) struct Consuming {
 /// Holders are detached in this order. Consumers without acknowledgements come first, because they would otherwise receive and lose
 /// the messages that the others return.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Holder {
+pub(super) struct Holder {
     shard: ShardSlot,
     queue: QueueId,
     acknowledges: bool,
@@ -96,10 +97,19 @@ impl Consuming {
         Some(consumer)
     }
 
+    /// Detaches a consumer from its queue and cancels it. Unless `requeue` is set, it keeps its unsettled deliveries.
+    pub(crate) fn evict(&mut self, cx: &mut Context, consumer: u32, requeue: bool, refusal: Option<Refusal>) {
+        if let Some(&Consumer { channel, shard, queue, no_ack: false, .. }) = self.consumer(consumer) {
+            self.evicted.insert(consumer, (channel, Holder { shard, queue, acknowledges: true, consumer }));
+        }
+        self.detach(cx, consumer, requeue);
+        self.cancel(consumer, refusal);
+    }
+
     /// Ends the consumers of these channels and requeues their unsettled deliveries, in order. Returns whether any op was staged.
     pub(crate) fn release(&mut self, cx: &mut Context, numbers: &[u16]) -> bool {
-        let mut holders = BTreeSet::new();
-        self.timed_out.retain(|_, channel| !numbers.contains(channel));
+        let evicted = self.evicted.extract_if(|_, (channel, _)| numbers.contains(channel));
+        let mut holders: BTreeSet<Holder> = evicted.map(|(_, (_, holder))| holder).collect();
         for &number in numbers {
             let Some(channel) = self.channels.get_mut(&number) else { continue };
             let (unacked, uncommitted) = (std::mem::take(&mut channel.unacked), channel.uncommitted.take());

@@ -120,11 +120,7 @@ impl Consuming {
                 cx.emit(Output::Released { channel, tags: returned.iter().map(|entry| entry.tag).collect() });
             }
             TimeoutPolicy::CancelConsumer if is_quorum && self.consumers.contains_key(&late.consumer) => {
-                if self.channel(channel).is_ok_and(|channel| channel.limiter.is_some()) {
-                    self.timed_out.insert(late.consumer, channel);
-                }
-                self.detach(cx, late.consumer, true);
-                self.cancel(late.consumer, None);
+                self.evict(cx, late.consumer, true, None);
             }
             TimeoutPolicy::CancelConsumer | TimeoutPolicy::FailChannel => {
                 let text = format!(

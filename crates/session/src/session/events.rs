@@ -156,8 +156,7 @@ impl Session {
         let Some(queue) = self.consumer_queue(consumer) else { return };
         let read = Access::Resource(Resource::Queue(&queue.name), Permission::Read);
         let refusal = denied(self.user(), self.vhost().name(), read, MethodId::BASIC_CONSUME);
-        self.consuming.detach(&mut self.cx, consumer, false);
-        self.consuming.cancel(consumer, Some(refusal));
+        self.consuming.evict(&mut self.cx, consumer, false, Some(refusal));
     }
 
     fn alarm_changed(&mut self) {
