@@ -18,6 +18,7 @@
 //! An entry is a message behind its length, whose top bit is 0, or a batch: a byte with the top bit set and the compression in the next three,
 //! `u16` messages, `u32` bytes when uncompressed, `u32` bytes, data.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::io::IoSlice;
 use std::ops::Range;
@@ -125,6 +126,16 @@ impl Header {
         chunk
             .get(HEADER_BYTES + usize::from(self.filter_bytes)..)
             .is_some_and(|data| crc32fast::hash(data) == self.crc32)
+    }
+
+    /// Gives `chunk`, which starts with this header, a filter of another size. The values are unknown, so that filter matches all.
+    pub(crate) fn with_filter_bytes(self, chunk: &[u8], filter_bytes: u8) -> (Self, Cow<'_, [u8]>) {
+        if filter_bytes == self.filter_bytes {
+            return (self, chunk.into());
+        }
+        let (header, filter) = (Self { filter_bytes, ..self }, vec![u8::MAX; filter_bytes.into()]);
+        let data = &chunk[HEADER_BYTES + usize::from(self.filter_bytes)..];
+        (header, [&header.to_disk(&filter)[..], &filter, data].concat().into())
     }
 
     /// Length of header, filter and data.

@@ -343,7 +343,6 @@ impl Stream {
         let (Some(file), Some(Extent { segment, end_offset, is_closed })) = (file, extent) else {
             return Ok(Patched::Completely);
         };
-        let filter_bytes = self.settings().filter_bytes;
         let reader = TolerantReader::new(Arc::clone(&file), &self.files.segment(segment.name));
         let (mut at, mut scanner) = (Defect { is_unreadable: false, ..defect }, Scanner::new(&reader, segment.bytes));
         let patched = loop {
@@ -352,25 +351,36 @@ impl Stream {
             if at.offset >= end_offset || local.is_some_and(is_intact) {
                 break Patched::Completely;
             }
+            let local = local.map(|(header, _)| header);
             // A write may not fix a bad block. The next attempt replaces the file.
             if let Some(error) = reader.bad_block() {
                 return Err(io::Error::other(error));
             }
-            // Only the filter size can differ between replicas. A chunk of another length would overwrite its neighbour.
-            let fits = |(header, _): &(Header, &[u8])| {
-                let has_same_length = match local {
-                    Some((local, _)) => (local.first_offset, local.chunk_bytes()) == (at.offset, header.chunk_bytes()),
-                    None => [0, filter_bytes].contains(&header.filter_bytes),
-                };
-                has_same_length
-                    && header.first_offset == at.offset
-                    && header.next_offset() <= end_offset
+            let is_wanted =
+                |(header, _): &(Header, &[u8])| header.first_offset == at.offset && header.next_offset() <= end_offset;
+            let fitted = match take_intact(&mut chunks).filter(is_wanted) {
+                Some((header, chunk)) => {
+                    // Only the filter size can differ between replicas. A chunk of another length would overwrite its neighbour.
+                    let filter_bytes = match local {
+                        Some(local) => local.filter_bytes,
+                        None => {
+                            // A closed segment can have been truncated.
+                            let end = (!is_closed && header.next_offset() == end_offset).then_some(segment.bytes);
+                            lost_filter_bytes(&reader, at.position, &header, end)?
+                        }
+                    };
+                    Some(header.with_filter_bytes(chunk, filter_bytes))
+                }
+                None => None,
+            };
+            let fits = |(header, _): &(Header, _)| {
+                local.is_none_or(|local| (local.first_offset, local.data_bytes) == (at.offset, header.data_bytes))
                     && (is_closed || at.position + header.chunk_bytes() <= segment.bytes)
             };
-            let Some((header, chunk)) = take_intact(&mut chunks).filter(fits) else {
+            let Some((header, chunk)) = fitted.filter(fits) else {
                 break if at.offset == defect.offset { Patched::Nothing } else { Patched::UpTo(at) };
             };
-            file.write_at(&[IoSlice::new(chunk)], at.position)?;
+            file.write_at(&[IoSlice::new(&chunk)], at.position)?;
             (at.position, at.offset) = (at.position + header.chunk_bytes(), header.next_offset());
         };
         file.sync()?;
@@ -420,6 +430,23 @@ impl Stream {
             opened => opened.map(Some),
         }
     }
+}
+
+/// The filter size of the chunk at `position`, whose header is lost. `supplied` is its header on another replica. The next header reveals
+/// the size, and so does its `end` if that is known. Without those, the replicas are assumed to agree, as they do unless the setting has just changed.
+fn lost_filter_bytes(file: &TolerantReader, position: u64, supplied: &Header, end: Option<u64>) -> io::Result<u8> {
+    if supplied.filter_bytes == 0 {
+        return Ok(0);
+    }
+    let end_without_filter = position + supplied.chunk_bytes() - u64::from(supplied.filter_bytes);
+    let mut following = [0; u8::MAX as usize + MAX_HEAD_BYTES];
+    let read = file.read_at(&mut following, end_without_filter)?;
+    let ends_chunk = |size: &u8| {
+        let next = following[..read].get(usize::from(*size)..).and_then(Header::from_disk);
+        next.is_some_and(|(next, _)| next.first_offset == supplied.next_offset())
+    };
+    let ends_segment = || u8::try_from(end?.checked_sub(end_without_filter)?).ok().filter(|size| *size > 0);
+    Ok((1..=u8::MAX).find(ends_chunk).or_else(ends_segment).unwrap_or(supplied.filter_bytes))
 }
 
 /// Takes the first chunk off `chunks` if it is complete and matches its checksums.

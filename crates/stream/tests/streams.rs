@@ -479,6 +479,38 @@ fn read_with_repairs(streams: &Streams, source: &Streams) -> Vec<u64> {
 }
 
 #[test]
+fn a_repair_accepts_chunks_with_another_filter_size() {
+    let filled = |fs: &SimFs, filter_bytes| {
+        let streams = open(fs);
+        streams.of(7).configure(Settings { filter_bytes, ..small_segments() });
+        for offset in 0..30 {
+            let mut chunk = ChunkBuilder::default();
+            chunk.message(&[&text(offset)], b"eu");
+            streams.of(7).append(chunk, 5).expect("there is space");
+        }
+        streams
+    };
+    for source_filter_bytes in [16, 32] {
+        for fault in ["data", "header", "file"] {
+            let fs = SimFs::new(1);
+            let (streams, source) = (filled(&fs, 16), filled(&SimFs::new(2), source_filter_bytes));
+            let second = segment_paths(&fs).remove(1);
+            let streams = restart(&fs, &streams);
+            match fault {
+                "data" => corrupt(&fs, 12),
+                "header" => flip(&fs, &second, 20),
+                _ => [second.with_extension("index"), second].iter().for_each(|it| fs.remove(it).expect("it exists")),
+            }
+            streams.of(7).configure(Settings { filter_bytes: 64, ..small_segments() });
+            assert!(read_with_repairs(&streams, &source).into_iter().eq(0..30), "{source_filter_bytes} {fault}");
+            let filter = FilterSpec { values: vec![b"eu".to_vec()], match_unfiltered: false };
+            let mut reader = streams.of(7).reader(OffsetSpec::First, Some(filter)).expect("the disk works");
+            assert!(read_all(&mut reader).into_iter().eq(0..30), "{source_filter_bytes} {fault}");
+        }
+    }
+}
+
+#[test]
 fn a_chunk_is_verified_on_every_read_also_by_the_run_that_wrote_it() {
     for messages in [10, 10_000] {
         let fs = SimFs::new(1);
