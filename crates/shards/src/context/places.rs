@@ -37,7 +37,8 @@ impl Place {
 impl ShardContext {
     /// Whether reads of a shard use this node's files. During a rolling upgrade, every node has a replica and must use it.
     pub fn reads_locally(&self, shard: ShardId) -> bool {
-        self.groups().has_current_replica(shard) || !self.peers().all_support(FeatureLevel::PARTIAL_REPLICATION)
+        self.groups().has_current_replica(shard)
+            || self.peers().has_member_known_below(FeatureLevel::PARTIAL_REPLICATION)
     }
 
     /// Whether a record is that of a stream that this node reads from other nodes.

@@ -94,9 +94,12 @@ impl ShardContext {
     /// The record of a queue was removed.
     pub fn queue_deleted(&self, location: QueueLocation, queue: QueueId) {
         self.dead_letter_sources.lock().deleted(queue);
-        // A replica does this when it applies the deletion. Without one, the node has only the stream's settings and publishers.
-        if queue.is_stream() && self.directory().knows_metadata() && !self.table().is_stored_locally(location) {
-            self.store().streams().forget_if_empty(queue.0);
+        if queue.is_stream() && self.directory().knows_metadata() {
+            // A replica deletes the files when it applies the deletion. Without one, the node has only the stream's settings.
+            if !self.table().is_stored_locally(location) {
+                self.store().streams().forget_if_empty(queue.0);
+            }
+            // A replica that catches up from a snapshot may never learn of the stream.
             self.stream_users().gone(queue);
         }
     }
