@@ -86,6 +86,17 @@ pub(super) fn remove_messages(batch: &mut Arc<Batch>) {
     *batch = Arc::new(Batch { ops, buffers: batch.buffers.clone(), ..**batch });
 }
 
+/// Omits the removals of a resent batch that moves messages. Its entry has those whose copies were logged, and the others must not happen.
+pub(super) fn remove_moved_sources(batch: &mut Arc<Batch>) {
+    let is_removal = |op: &Op| matches!(op, Op::DeadLetterDone { .. });
+    if batch.ops.iter().any(is_removal) {
+        let follows_copy = |at: usize| at > 0 && matches!(batch.ops[at - 1], Op::Enqueue(_));
+        let kept = batch.ops.iter().enumerate().filter(|(at, op)| !(is_removal(op) && follows_copy(*at)));
+        let ops = kept.map(|(_, op)| op.clone()).collect();
+        *batch = Arc::new(Batch { ops, buffers: batch.buffers.clone(), ..**batch });
+    }
+}
+
 /// Removes the requests that the forwarder has omitted from its `resent` copy of a batch. They were answered or withdrawn.
 pub(super) fn remove_answered(batch: &mut Arc<Batch>, resent: &Batch) {
     let unanswered: Vec<_> = resent.ops.iter().filter_map(token_of).collect();

@@ -122,6 +122,7 @@ impl Leader {
             if filters::repeat_rejections(from, id, batch, &self.results, cx) {
                 filters::remove_messages(batch);
             }
+            filters::remove_moved_sources(batch);
             return false;
         }
         let is_oversized = filters::reject_oversized(from, id, batch, cx);

@@ -254,6 +254,29 @@ fn rule_7_a_resent_batch_takes_effect_once() {
 }
 
 #[test]
+fn rule_7_a_resent_move_does_not_remove_a_message_that_it_has_skipped() {
+    let mut it = Fixture::new(None);
+    it.send(1, [publish(1)]);
+    it.commit();
+    let sequences = queue::Intervals::one(queue::Sequence(0));
+    let mover = queue::ConsumerId::mover(CONNECTION + 1);
+    it.send(2, [Op::Pick { queue: QUEUE, mover, sequences: sequences.clone(), token: TOKEN }]);
+    let moving = [publish(2), Op::DeadLetterDone { queue: QUEUE, sequences: sequences.clone() }];
+    it.send(3, moving.clone());
+    it.commit();
+    assert!(it.queues.contains_any(QUEUE, &sequences), "the move skips a message that another action holds");
+    it.send(
+        4,
+        [Op::Settle { queue: QUEUE, consumer: mover, outcome: queue::Outcome::Requeue, sequences: sequences.clone() }],
+    );
+    it.commit();
+    it.reconnect();
+    it.send(3, moving);
+    it.commit();
+    assert!(it.queues.contains_any(QUEUE, &sequences));
+}
+
+#[test]
 fn rule_7_a_reply_from_before_a_hello_belongs_to_the_previous_session() {
     let mut it = Fixture::new(None);
     it.receive(Request::Batch(batch(1, [consume()])));
