@@ -232,6 +232,12 @@ fn take_list<T>(input: &mut &[u8], mut take: impl FnMut(&mut &[u8]) -> Option<T>
 }
 
 impl Append {
+    /// Whether its messages are deduplicated by their publishing IDs.
+    #[must_use]
+    pub fn has_named_publisher(&self) -> bool {
+        !self.publisher.is_empty()
+    }
+
     /// Whether all of it goes into this chunk. A boundary goes into none.
     #[must_use]
     pub fn fits(&self, chunk: &ChunkBuilder) -> bool {

@@ -89,7 +89,10 @@ impl Forwarder {
                 Event::Reply { token, reply } => {
                     // A new leader may repeat a reply, which is ignored.
                     if let Some((_, request)) = self.requests.remove(&(connection, token)) {
-                        self.apply_reply(request, &reply);
+                        // A mover that has ended has requeued the messages of its pick already.
+                        if connections.is_local(connection) || !matches!(request, PendingRequest::Pick(..)) {
+                            self.apply_reply(request, &reply);
+                        }
                         match request {
                             PendingRequest::Attach(consumer, ..) if !matches!(reply, Reply::Attached { .. }) => {
                                 self.forget_limit(consumer, connections);
@@ -122,6 +125,11 @@ impl Forwarder {
                     // Its surplus must not take places in the channel's prefetch, because the connection would drop it.
                     if self.credits.limiter(id).is_some() {
                         self.requeue_late(id, connections);
+                    } else if connections.share(id).is_some_and(|share| !share.no_ack)
+                        && let Some(requeue) = self.requeue_surplus(id)
+                    {
+                        // Nothing else would return the messages that exceed a link's credit.
+                        self.submit_internal(vec![requeue]);
                     }
                     self.forget_limit(id, connections);
                     // Its unsettled deliveries stay with its channel.

@@ -85,15 +85,16 @@ impl PendingBatch {
 
 /// Whether an op of this batch refers to messages that were delivered earlier. The stored offset of a stream consumer does.
 fn is_settlement(op: &Op, batch: &Batch) -> bool {
-    match op {
-        Op::Enqueue(Enqueue { message, .. }) if message.is_record() => {
-            message.resolve(&batch.buffers).is_some_and(|message| {
-                let (data, trailer) = message.record();
-                matches!(Record::decode(data, trailer), Some(Record::Offset { .. }))
-            })
-        }
-        _ => matches!(op, Op::Settle { .. } | Op::Annotate { .. } | Op::DeadLetterDone { .. }),
-    }
+    matches!(op, Op::Settle { .. } | Op::Annotate { .. } | Op::DeadLetterDone { .. })
+        || matches!(stream_record(op, batch), Some(Record::Offset { .. }))
+}
+
+/// The record that an op of this batch sends to a stream.
+fn stream_record(op: &Op, batch: &Batch) -> Option<Record> {
+    let Op::Enqueue(Enqueue { message, .. }) = op else { return None };
+    let message = message.is_record().then(|| message.resolve(&batch.buffers))??;
+    let (data, trailer) = message.record();
+    Record::decode(data, trailer)
 }
 
 /// The state of a consumer or holder in one queue.
@@ -353,6 +354,7 @@ impl Forwarder {
         );
         self.drop_seen_requeues();
         self.withdraw_abandoned(connections);
+        self.drop_abandoned_appends(connections);
         let Some(leader) = leader else { return };
         let mut links = self.credits.begin_session();
         let holdings = self.holdings();
@@ -426,6 +428,21 @@ impl Forwarder {
         self.requests.retain(|(connection, _), (_, request)| {
             has_client(connections, *connection) || matches!(request, PendingRequest::Detach(..))
         });
+    }
+
+    /// Drops the unconfirmed messages of named stream publishers that are gone. A successor can have continued after the last stored
+    /// publishing ID, and the stream would take its messages for duplicates of these.
+    fn drop_abandoned_appends(&mut self, connections: &ShardConnections) {
+        for PendingBatch { batch, .. } in
+            self.pending.iter_mut().filter(|it| !has_client(connections, it.batch.connection))
+        {
+            let is_named =
+                |op: &Op| matches!(stream_record(op, batch), Some(Record::Append(it)) if it.has_named_publisher());
+            if batch.ops.iter().any(is_named) {
+                let ops = batch.ops.iter().filter(|op| !is_named(op)).cloned().collect();
+                *batch = Arc::new(Batch { ops, buffers: batch.buffers.clone(), ..**batch });
+            }
+        }
     }
 
     /// The consumers and their unacknowledged deliveries, for the next leader.
@@ -510,6 +527,7 @@ impl Forwarder {
         }
         self.drop_seen_requeues();
         self.withdraw_abandoned(connections);
+        self.drop_abandoned_appends(connections);
         let holdings = self.holdings();
         self.held.clear();
         self.leader = None;
@@ -568,6 +586,9 @@ impl Forwarder {
         let first_pending = self.pending.front().map_or(self.next, |pending| pending.number);
         self.credits.close_connection(connection, self.next, first_pending);
         self.surplus.extract_if(of_connection(connection), |_, _| true).for_each(drop);
+        // The reply to a pick can arrive between the mover's last requeue and its end.
+        let mover = ConsumerId::mover(connection);
+        self.held.extract_if((mover, QueueId(0))..=(mover, QueueId(u64::MAX)), |_, _| true).for_each(drop);
         if let Some(leader) = self.leader {
             transport.send(leader, self.session, Request::Ended { connection });
         }

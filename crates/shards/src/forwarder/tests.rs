@@ -96,6 +96,26 @@ fn a_late_delivery_leaves_no_state_of_a_closed_connection() {
 }
 
 #[test]
+fn a_late_pick_leaves_no_holding_of_a_stopped_mover() {
+    for is_reply_first in [true, false] {
+        let (mut it, mover, sequences) = (Fixture::new(), ConsumerId::mover(CONNECTION), Intervals::one(Sequence(1)));
+        it.submit([Op::Pick { queue: QUEUE, mover, sequences: sequences.clone(), token: TOKEN }]);
+        it.submit([Op::Settle {
+            queue: QUEUE,
+            consumer: mover,
+            outcome: Outcome::Requeue,
+            sequences: sequences.clone(),
+        }]);
+        let mut reply = Some(Event::Reply { token: TOKEN, reply: Reply::Picked(sequences) });
+        it.receive(reply.take_if(|_| is_reply_first));
+        it.connections.unregister(CONNECTION);
+        it.forwarder.close_connection(CONNECTION, &&it.node);
+        it.receive(reply);
+        assert!(it.forwarder.holdings().iter().all(|holding| holding.held.is_empty()), "{is_reply_first}");
+    }
+}
+
+#[test]
 fn a_recovery_closes_the_connection_of_an_idle_stream_consumer() {
     let mut it = Fixture::new();
     assert!(it.forwarder.drop_deliveries().is_empty(), "an idle consumer of a queue continues");
@@ -261,4 +281,35 @@ fn a_client_that_is_gone_gets_no_credit_and_no_new_consumer_in_a_new_session() {
     let [Request::Hello { credits, .. }, Request::Batch(batch)] = &requests[..] else { panic!("{requests:?}") };
     assert_eq!(credits[..], [(CONSUMER, 0)]);
     assert!(batch.ops.is_empty(), "{batch:?}");
+}
+
+#[test]
+fn a_cancelled_link_returns_the_messages_that_exceed_its_credit() {
+    let mut it = Fixture::new();
+    let share = Share { limit: inboxes::Limit::Link(Arc::default()), no_ack: false };
+    it.forwarder.limit(CONSUMER, share, &mut it.connections);
+    assert!(it.receive([delivery(1)]).is_empty());
+    it.receive([Event::Cancelled { consumer: CONSUMER.local }]);
+    it.forwarder.send_new(&&it.node);
+    assert!(it.forwarder.holdings().is_empty(), "{:?}", it.forwarder.holdings());
+}
+
+#[test]
+fn the_messages_of_a_named_stream_publisher_are_resent_only_while_it_is_connected() {
+    for (name, is_connected, is_resent) in [(Some("p"), true, true), (Some("p"), false, false), (None, false, true)] {
+        let (mut it, mut builder) = (Fixture::new(), stream::RecordBuilder::new(name));
+        builder.message(1, None, b"event");
+        let (record, data_bytes) = builder.finish();
+        let (len, properties_bytes) = (record.len() as u32, data_bytes as u32);
+        let message = queue::MessageRef { buffer: 0, start: 0, len, envelope_bytes: 0, properties_bytes };
+        let append = Op::Enqueue(Enqueue::plain(queue::Targets::One(QueueId(2).of_stream()), message));
+        it.forwarder.submit(Batch { buffers: vec![record.into()], ..batch(70, [append]) });
+        if !is_connected {
+            it.connections.unregister(CONNECTION);
+        }
+        let requests = it.connect(Some(2));
+        let has_append =
+            requests.iter().any(|request| matches!(request, Request::Batch(batch) if !batch.ops.is_empty()));
+        assert_eq!(has_append, is_resent, "{name:?} {is_connected}");
+    }
 }
