@@ -250,12 +250,15 @@ impl Planner<'_> {
             // The last replica of a shard does not wait for space. A disk alarm is preferable to a single copy.
             let is_member = |node: &&MemberId| self.members.contains(node) || self.future_standbys.contains(node);
             let is_last_replica = record.replicas.iter().filter(is_member).count() == 1 && record.replicas.len() > 1;
-            let has_room = |node: &MemberId| {
-                let Incoming { moves, bytes } = incoming.get(node).copied().unwrap_or_default();
-                let fits = is_last_replica || self.fits(*node, bytes.saturating_add(report.bytes));
-                has_only_its_founder(record) || moves < MAX_INCOMING_MOVES && fits
+            let copying = |node: &MemberId| incoming.get(node).copied().unwrap_or_default();
+            let fits = |node: &MemberId| self.fits(*node, copying(node).bytes.saturating_add(report.bytes));
+            let has_room =
+                |node: &MemberId| copying(node).moves < MAX_INCOMING_MOVES && (is_last_replica || fits(node));
+            let next = match has_only_its_founder(record) {
+                true => self.next_step(record, report, fits).or_else(|| self.next_step(record, report, |_| true)),
+                false => self.next_step(record, report, has_room),
             };
-            if let Some(next) = self.next_step(record, report, has_room) {
+            if let Some(next) = next {
                 record.next = next;
                 record.incoming().into_iter().for_each(|node| incoming.entry(node).or_default().add(record, report));
             }

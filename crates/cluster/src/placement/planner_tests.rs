@@ -410,6 +410,18 @@ fn the_second_copy_of_a_recovered_shard_does_not_wait_for_space_or_other_moves()
 }
 
 #[test]
+fn the_second_copy_of_a_recovered_shard_prefers_a_node_with_space() {
+    let mut model = Model::new(4, 3, 5);
+    model.converge();
+    model.down = [member(3)].into();
+    model.room.insert(member(1), 0);
+    model.recoveries.insert(GroupId(1), Recovery { epoch: 1, founder: member(4) });
+    model.step(true);
+    model.step(false);
+    assert_eq!(model.rules.shards[&GroupId(1)].incoming(), Some(member(2)));
+}
+
+#[test]
 fn copies_of_recovered_shards_do_not_delay_other_moves() {
     let mut model = Model::new(4, 3, 5);
     let nodes = |ids: &[u64]| Vec::from_iter(ids.iter().copied().map(member));
