@@ -12,7 +12,7 @@ pub use durable::{
     FoundMessage, HANDOVER, HANDOVER_INCOMPLETE, HISTORY, cancel_leaving, check_output_path, complete_emptying,
     dismissal, erase, give_up_wiped_identity, has_grown, has_left_cluster, is_awaiting_nodes, is_founded_on_empty_disk,
     is_leaving, is_repairing, is_unused, mark_awaiting_nodes, mark_founded_on_empty_disk, mark_grown,
-    mark_left_cluster, pin_data_dir, read_aside, reasons_to_keep_data, retire, retired_files, stored_node_id,
+    mark_left_cluster, pin_data_dir, read_aside, reasons_to_keep_data, retire, retired_files,
 };
 pub use metadata::{DefaultUser, DefaultValue, VhostDefaults};
 pub use node::{AlarmResource, IntegritySettings, RatesMode, Restrictions};

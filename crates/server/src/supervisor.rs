@@ -470,6 +470,7 @@ impl Supervisor {
         let mut phase = self.phase.subscribe();
         // The summary is known once the broker has read its data. If that failed, the previous summary applies unless the data has changed.
         let broker = phase.wait_for(|phase| !phase.is_early()).await.ok().and_then(|phase| phase.broker().cloned());
+        let has_new_summary = broker.is_some();
         let mut stored = match broker {
             Some(broker) => {
                 let mut shutdown = self.shutdown.clone();
@@ -479,14 +480,16 @@ impl Supervisor {
                     () = shutdown.requested() => Stored::without_counts(&broker),
                     stored = Stored::by(&broker) => stored,
                 };
-                let data = DataId::of(&self.config.data_dir);
-                Stored { is_complete: stored.is_complete || before.is_complete, data, ..stored }
+                Stored { is_complete: stored.is_complete || before.is_complete, ..stored }
             }
             None => std::mem::take(before),
         };
         self.phase.send_replace(Phase::Stopped);
         stop.send_replace(true);
         let ended = ended.await;
+        if has_new_summary {
+            stored.data = DataId::of(&self.config.data_dir);
+        }
         // Clients could add data until their connections closed, and other nodes could join.
         if let Ok(Ok(Some(last))) = &ended {
             if stored.others.is_empty() {

@@ -385,6 +385,29 @@ fn a_join_does_not_delete_data_that_has_replaced_that_of_an_empty_node() {
     assert_join_notices_data_that_was_moved_back(&["stop_app", "force_reset", "start_app", "stop_app"]);
 }
 
+#[test]
+fn a_join_does_not_delete_an_earlier_copy_of_the_same_node() {
+    let mut cluster = Cluster::empty();
+    let [number, other] = ["a", "b"].map(|name| cluster.start_single(name));
+    let (node, dir, copy) =
+        (cluster.node(number), data_dir(&cluster, number), tempfile::tempdir().expect("a directory"));
+    fill(node, "orders", "quorum", 3);
+    node.ctl_ok(&["stop_app"]);
+    let stored = |dir: &Path| {
+        let entries = std::fs::read_dir(dir).expect("the directory is readable").flatten().map(|entry| entry.path());
+        Vec::from_iter(entries.filter(|path| path.is_dir() || path.is_file() && !path.ends_with("lock")))
+    };
+    let run = |command: &mut Command| assert!(command.status().expect("it runs").success());
+    run(Command::new("cp").arg("-a").args(stored(dir)).arg(copy.path()));
+    [&["start_app"][..], &["delete_queue", "orders"], &["stop_app"]]
+        .iter()
+        .for_each(|command| _ = node.ctl_ok(command));
+    run(Command::new("rm").arg("-r").args(stored(dir)));
+    run(Command::new("cp").arg("-a").args(stored(copy.path())).arg(dir));
+    let (_, error) = node.ctl_fails(&["join_cluster", cluster.address(other)]);
+    assert!(error.contains("1 durable queues"), "{error}");
+}
+
 fn assert_join_notices_data_that_was_moved_back(commands: &[&str]) {
     let mut cluster = Cluster::empty();
     let [node, other] = ["a", "b"].map(|name| cluster.start_single(name));

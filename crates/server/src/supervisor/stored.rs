@@ -1,8 +1,12 @@
 //! What a stopped node knows about its data. `reset`, `force_reset` and `join_cluster` decide from it what they may delete.
 
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::fs::DirEntry;
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
 use broker::Broker;
@@ -31,20 +35,26 @@ pub(super) struct Stored {
 }
 
 /// Identifies the contents of a data directory. An operator can replace them while the process runs, for example to undo a reset.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub(super) enum DataId {
     Unused,
-    Node([u8; 16]),
+    /// The name, size and modification time of each file of the write-ahead log.
+    Log(BTreeSet<(OsString, u64, SystemTime)>),
     #[default]
     Unknown,
 }
 
 impl DataId {
     pub(super) fn of(dir: &Path) -> Self {
-        match broker::is_unused(dir) {
-            true => Self::Unused,
-            false => broker::stored_node_id(dir).map_or(Self::Unknown, Self::Node),
+        if broker::is_unused(dir) {
+            return Self::Unused;
         }
+        let describe = |entry: io::Result<DirEntry>| {
+            let entry = entry.ok()?;
+            let metadata = entry.metadata().ok()?;
+            Some((entry.file_name(), metadata.len(), metadata.modified().ok()?))
+        };
+        Self::Log(std::fs::read_dir(dir.join("log")).into_iter().flatten().filter_map(describe).collect())
     }
 }
 
@@ -58,12 +68,14 @@ impl Stored {
         data: DataId::Unused,
     };
 
-    /// Forgets everything if the directory no longer has the data that this summary describes.
+    /// Forgets everything if the directory no longer has the data that this summary describes. The summary of a cluster member stays,
+    /// because it permits no deletion.
     pub(super) fn validate(&mut self, dir: &Path) {
         let data = DataId::of(dir);
-        if data != self.data {
-            *self = Self { data, ..Self::default() };
+        if data != self.data && (self.others.is_empty() || data == DataId::Unused) {
+            *self = Self::default();
         }
+        self.data = data;
     }
 
     pub(super) async fn by(broker: &Arc<Broker>) -> Self {
