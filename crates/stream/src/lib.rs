@@ -27,6 +27,7 @@ mod chunk;
 mod error;
 mod files;
 mod filter;
+mod filter_space;
 mod index;
 mod open_files;
 mod reader;

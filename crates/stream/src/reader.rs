@@ -239,26 +239,34 @@ impl Stream {
     }
 }
 
-/// The first chunk that was published at this time or later.
+/// The first chunk that was published at this time or later, or an earlier one whose time is unknown because it is corrupt or missing.
+/// The reader then requests its repair.
 fn find_time(files: &Files, segments: &[Segment], ms: i64) -> io::Result<Option<u64>> {
-    let begins_before = |segment: &Segment| match first_time(files, segment) {
-        // It went meanwhile, so it is older than all that is left.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
-        time => time.map(|time| time < ms),
+    // A segment without a readable first chunk began no later than its successor.
+    let begins_before = |from: usize| -> io::Result<bool> {
+        for segment in &segments[from..] {
+            match first_time(files, segment) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Ok(i64::MIN) => {}
+                time => return Ok(time? < ms),
+            }
+        }
+        Ok(false)
     };
     let (mut low, mut high) = (0, segments.len());
     while low < high {
         let middle = (low + high) / 2;
-        if begins_before(&segments[middle])? { low = middle + 1 } else { high = middle }
+        if begins_before(middle)? { low = middle + 1 } else { high = middle }
     }
     let later = segments.get(low).map(Segment::first_offset);
     let Some(segment) = low.checked_sub(1).map(|before| &segments[before]) else { return Ok(later) };
     let file = match files.read_segment(segment) {
+        // Retention has just deleted it.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(later),
         opened => opened?,
     };
-    let from = segment::look_from(files, segment, |place| place.timestamp_ms < ms);
-    let mut found = None;
+    let place = segment::last_place(files, segment, |place| place.timestamp_ms < ms);
+    let (from, mut found) = place.map_or((FIRST_CHUNK, segment.first_offset()), |it| (it.position, it.first_offset));
     let stopped = segment::walk_past_corruption(
         files,
         segment,
@@ -266,12 +274,15 @@ fn find_time(files: &Files, segments: &[Segment], ms: i64) -> io::Result<Option<
         from,
         |_| file.bad_block().is_none(),
         |_, header| {
-            found = (header.timestamp_ms >= ms).then_some(header.first_offset);
-            if found.is_some() { std::ops::ControlFlow::Break(()) } else { std::ops::ControlFlow::Continue(()) }
+            if header.timestamp_ms >= ms {
+                return std::ops::ControlFlow::Break(());
+            }
+            found = header.next_offset();
+            std::ops::ControlFlow::Continue(())
         },
     )?;
     fail_at_bad_block(&file, stopped)?;
-    Ok(found.or(later))
+    Ok(Some(found))
 }
 
 pub(crate) fn first_time(files: &Files, segment: &Segment) -> io::Result<i64> {

@@ -16,6 +16,7 @@ use storage::{File, TolerantReader};
 
 use crate::chunk::Header;
 use crate::files::Name;
+use crate::filter_space::{FilterSpace, has_filter};
 use crate::segment::{self, FIRST_CHUNK, MAGIC, MAX_HEAD_BYTES, Scanner, Segment};
 use crate::stream::Stream;
 use crate::streams::Streams;
@@ -345,6 +346,7 @@ impl Stream {
         };
         let reader = TolerantReader::new(Arc::clone(&file), &self.files.segment(segment.name));
         let (mut at, mut scanner) = (Defect { is_unreadable: false, ..defect }, Scanner::new(&reader, segment.bytes));
+        let (mut measured_until, mut space) = (0, None);
         let patched = loop {
             let local = scanner.chunk(at.position)?;
             let is_intact = |(local, chunk): (Header, &[u8])| local.first_offset == at.offset && local.matches(chunk);
@@ -356,23 +358,28 @@ impl Stream {
             if let Some(error) = reader.bad_block() {
                 return Err(io::Error::other(error));
             }
+            if at.offset >= measured_until {
+                space = None;
+                if local.is_none() {
+                    // A closed segment can have been truncated, so its size does not tell where its last chunk ends.
+                    let last = (!is_closed).then_some((end_offset, segment.bytes));
+                    let next = if has_filter(chunks) { self.next_intact_chunk(&segment, at)?.or(last) } else { None };
+                    measured_until = next.map_or(end_offset, |(offset, _)| offset);
+                    space = next
+                        .and_then(|(offset, end)| FilterSpace::measure(chunks, offset, end.checked_sub(at.position)?));
+                }
+            }
             let is_wanted =
                 |(header, _): &(Header, &[u8])| header.first_offset == at.offset && header.next_offset() <= end_offset;
-            let fitted = match take_intact(&mut chunks).filter(is_wanted) {
-                Some((header, chunk)) => {
-                    // Only the filter size can differ between replicas. A chunk of another length would overwrite its neighbour.
-                    let filter_bytes = match local {
-                        Some(local) => local.filter_bytes,
-                        None => {
-                            // A closed segment can have been truncated.
-                            let end = (!is_closed && header.next_offset() == end_offset).then_some(segment.bytes);
-                            lost_filter_bytes(&reader, at.position, &header, end)?
-                        }
-                    };
-                    Some(header.with_filter_bytes(chunk, filter_bytes))
-                }
-                None => None,
-            };
+            let fitted = take_intact(&mut chunks).filter(is_wanted).map(|(header, chunk)| {
+                let known = local.map(|local| local.filter_bytes);
+                let filter_bytes = match &mut space {
+                    Some(space) if header.filter_bytes > 0 => space.take(known),
+                    _ => known.unwrap_or(header.filter_bytes),
+                };
+                header.with_filter_bytes(chunk, filter_bytes)
+            });
+            // A chunk of another length would overwrite its neighbour.
             let fits = |(header, _): &(Header, _)| {
                 local.is_none_or(|local| (local.first_offset, local.data_bytes) == (at.offset, header.data_bytes))
                     && (is_closed || at.position + header.chunk_bytes() <= segment.bytes)
@@ -393,6 +400,13 @@ impl Stream {
             self.index_if_missing(&Segment::new(at.segment, at.position), &reader)?;
         }
         Ok(patched)
+    }
+
+    /// The offset and position of the first known chunk after a corrupt header.
+    fn next_intact_chunk(&self, segment: &Segment, at: Defect) -> io::Result<Option<(u64, u64)>> {
+        let file = self.files.read_segment(segment)?;
+        let next = segment::place_after(&self.files, segment, &file, at.position, at.offset)?;
+        Ok(next.map(|place| (place.first_offset, place.position)))
     }
 
     /// Rebuilds an index that was lost with its segment. Every seek would otherwise scan the segment.
@@ -430,23 +444,6 @@ impl Stream {
             opened => opened.map(Some),
         }
     }
-}
-
-/// The filter size of the chunk at `position`, whose header is lost. `supplied` is its header on another replica. The next header reveals
-/// the size, and so does its `end` if that is known. Without those, the replicas are assumed to agree, as they do unless the setting has just changed.
-fn lost_filter_bytes(file: &TolerantReader, position: u64, supplied: &Header, end: Option<u64>) -> io::Result<u8> {
-    if supplied.filter_bytes == 0 {
-        return Ok(0);
-    }
-    let end_without_filter = position + supplied.chunk_bytes() - u64::from(supplied.filter_bytes);
-    let mut following = [0; u8::MAX as usize + MAX_HEAD_BYTES];
-    let read = file.read_at(&mut following, end_without_filter)?;
-    let ends_chunk = |size: &u8| {
-        let next = following[..read].get(usize::from(*size)..).and_then(Header::from_disk);
-        next.is_some_and(|(next, _)| next.first_offset == supplied.next_offset())
-    };
-    let ends_segment = || u8::try_from(end?.checked_sub(end_without_filter)?).ok().filter(|size| *size > 0);
-    Ok((1..=u8::MAX).find(ends_chunk).or_else(ends_segment).unwrap_or(supplied.filter_bytes))
 }
 
 /// Takes the first chunk off `chunks` if it is complete and matches its checksums.

@@ -479,33 +479,70 @@ fn read_with_repairs(streams: &Streams, source: &Streams) -> Vec<u64> {
 }
 
 #[test]
+fn a_reader_that_starts_at_a_time_skips_nothing_that_a_repair_can_supply() {
+    let filled = |fs: &SimFs| {
+        let streams = open(fs);
+        streams.of(7).configure(small_segments());
+        (0..40).for_each(|offset| append(&streams.of(7), 1, 1000 + offset));
+        streams
+    };
+    let source = filled(&SimFs::new(2));
+    for fault in ["missing", "first header", "second header", "truncated"] {
+        for (victim, first) in (0..5).flat_map(|victim| (0..40).map(move |first| (victim, first))) {
+            let fs = SimFs::new(1);
+            let streams = restart(&fs, &filled(&fs));
+            let path = segment_paths(&fs).remove(victim);
+            match fault {
+                "missing" => fs.remove(&path).expect("it exists"),
+                "first header" => flip(&fs, &path, 20),
+                "second header" => flip(&fs, &path, 80),
+                _ => fs.open(&path).and_then(|file| file.truncate(100)).expect("it exists"),
+            }
+            let spec = OffsetSpec::Timestamp(1000 + first as i64);
+            let mut reader = streams.of(7).reader(spec, None).expect("the disk works");
+            // A reader waits for a repair only if a worker has asked for reports.
+            repair(&streams, &source);
+            let mut offsets = read_all(&mut reader);
+            while repair(&streams, &source) {
+                offsets.extend(read_all(&mut reader));
+            }
+            assert!(offsets.ends_with(&Vec::from_iter(first..40)), "{fault} {victim} {first}: {offsets:?}");
+            assert!(offsets[0] + 8 >= first, "{fault} {victim} {first}: it starts at most one segment early");
+        }
+    }
+}
+
+#[test]
 fn a_repair_accepts_chunks_with_another_filter_size() {
     let filled = |fs: &SimFs, filter_bytes| {
         let streams = open(fs);
-        streams.of(7).configure(Settings { filter_bytes, ..small_segments() });
-        for offset in 0..30 {
+        streams.of(7).configure(Settings { filter_bytes, segment_bytes: 2000, ..Settings::default() });
+        for offset in 0..60 {
             let mut chunk = ChunkBuilder::default();
             chunk.message(&[&text(offset)], b"eu");
             streams.of(7).append(chunk, 5).expect("there is space");
         }
         streams
     };
-    for source_filter_bytes in [16, 32] {
-        for fault in ["data", "header", "file"] {
+    for source_filter_bytes in [16, 100, 200] {
+        for fault in ["data", "header", "range", "file"] {
             let fs = SimFs::new(1);
-            let (streams, source) = (filled(&fs, 16), filled(&SimFs::new(2), source_filter_bytes));
+            let (streams, source) = (filled(&fs, 100), filled(&SimFs::new(2), source_filter_bytes));
             let second = segment_paths(&fs).remove(1);
-            let streams = restart(&fs, &streams);
+            let (streams, intact) = (restart(&fs, &streams), fs.contents(&second).expect("it exists"));
             match fault {
                 "data" => corrupt(&fs, 12),
                 "header" => flip(&fs, &second, 20),
+                "range" => (20..1300).step_by(10).for_each(|position| flip(&fs, &second, position)),
                 _ => [second.with_extension("index"), second].iter().for_each(|it| fs.remove(it).expect("it exists")),
             }
-            streams.of(7).configure(Settings { filter_bytes: 64, ..small_segments() });
-            assert!(read_with_repairs(&streams, &source).into_iter().eq(0..30), "{source_filter_bytes} {fault}");
+            streams.of(7).configure(Settings { filter_bytes: 64, ..Settings::default() });
+            assert!(read_with_repairs(&streams, &source).into_iter().eq(0..60), "{source_filter_bytes} {fault}");
+            let repaired = fs.contents(&segment_paths(&fs)[1]).expect("it exists");
+            assert!(fault == "file" || repaired[1600..] == intact[1600..], "{source_filter_bytes} {fault}");
             let filter = FilterSpec { values: vec![b"eu".to_vec()], match_unfiltered: false };
             let mut reader = streams.of(7).reader(OffsetSpec::First, Some(filter)).expect("the disk works");
-            assert!(read_all(&mut reader).into_iter().eq(0..30), "{source_filter_bytes} {fault}");
+            assert!(read_all(&mut reader).into_iter().eq(0..60), "{source_filter_bytes} {fault}");
         }
     }
 }
