@@ -64,9 +64,12 @@ impl Administration {
         // The nodes of the majority run the shovels. Only voters count, so a majority can be half of the members or fewer.
         let is_minority =
             !self.node.membership().has_quorum(durable::METADATA) || !self.node.directory().knows_metadata();
+        let frozen = self.node.peers().frozen_nodes();
         move |vhost, name| {
-            // Nodes in maintenance do so only if there are no others.
-            let chosen = nodes.iter().max_by_key(|node| (!node.is_draining, weight(vhost, name, &node.name)));
+            // A node in maintenance or with a frozen disk is chosen only if there is no other.
+            let chosen = nodes.iter().max_by_key(|node| {
+                (!frozen.contains(&node.member), !node.is_draining, weight(vhost, name, &node.name))
+            });
             !is_minority && chosen.is_some_and(|node| node.member == me)
         }
     }

@@ -105,3 +105,21 @@ fn a_node_whose_disk_hangs_reads_its_inter_node_connections_again() {
     fs::remove_file(&hang).expect("the test's own file");
     publisher.assert_all_arrive_in_order(follower);
 }
+
+#[test]
+fn a_shovel_leaves_a_node_whose_disk_hangs() {
+    let Some((cluster, directory)) = cluster_with_fast_disks(None) else { return };
+    let value = r#"{"src-uri": "amqp://", "src-queue": "out", "dest-uri": "amqp://", "dest-queue": "in"}"#;
+    cluster.node(0).ctl_ok(&["set_parameter", "shovel", "s", value]);
+    let runs_shovel = |number: &usize| cluster.node(*number).log().contains("shovel connected");
+    let mut first = None;
+    eventually("the shovel runs", || {
+        first = (0..3).find(runs_shovel);
+        first.is_some()
+    });
+    let first = first.expect("it runs");
+    std::fs::write(directory.path().join(NAMES[first]), "").expect("the directory is writable");
+    cluster.node((first + 1) % 3).ctl_ok(&["add_vhost", "written"]);
+    eventually("another node runs it", || (0..3).filter(runs_shovel).count() > 1);
+    std::fs::remove_file(directory.path().join(NAMES[first])).expect("the file exists");
+}

@@ -270,6 +270,8 @@ async fn prepare_exchange(
     source.output.extend_from_slice(&binds);
     // Its answer comes when all of these have been made.
     delete_exchange(source, &before).await?;
+    // A second instance of the link can have deleted this one's exchange meanwhile. The refusal makes the link connect again.
+    call(source, exchange::AMQPMethod::Declare(exchange_declare(&bound.exchange))).await?;
     let consume = basic::Consume {
         queue: short_string(&queue)?,
         consumer_tag: upstream.consumer_tag.to_short(),
