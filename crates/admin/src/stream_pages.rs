@@ -196,7 +196,7 @@ impl PageReader {
         let range_end = match stretch.to {
             None => end,
             Some(StretchEnd::Offset(offset)) => end.min(offset.saturating_add(1)),
-            Some(StretchEnd::Time(ms)) => end.min(stream.resolve_logged(OffsetSpec::Timestamp(ms.saturating_add(1)))?),
+            Some(StretchEnd::Time(ms)) => end.min(stream.end_before(ms.saturating_add(1))?),
         };
         let first = stream.resolve_logged(stretch.from)?;
         let reader = stream.reader(OffsetSpec::Offset(first), None)?;

@@ -1,6 +1,7 @@
 //! Goes through a stream, chunk by chunk, and waits at its end. Any number of readers do, and none holds anything up.
 
 use std::io;
+use std::ops::RangeInclusive;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -226,47 +227,58 @@ impl Stream {
         let view = self.view.lock();
         Ok(match spec {
             OffsetSpec::First => view.first_offset(),
-            OffsetSpec::Last => view.last_chunk.unwrap_or(view.next_offset),
+            OffsetSpec::Last => {
+                // The last chunk is unknown while it waits for its repair.
+                view.last_chunk.unwrap_or(view.next_offset.saturating_sub(1).max(view.first_offset()))
+            }
             OffsetSpec::Next => view.next_offset,
             OffsetSpec::Offset(offset) => offset.clamp(view.first_offset(), view.next_offset),
             OffsetSpec::Timestamp(ms) => {
-                let (segments, next_offset): (Vec<Segment>, u64) =
-                    (view.segments.iter().cloned().collect(), view.next_offset);
                 drop(view);
-                find_time(&self.files, &segments, ms)?.unwrap_or(next_offset)
+                *self.offsets_of_time(ms)?.start()
             }
         })
     }
+
+    /// The offsets at which the messages of this time or later can begin. They differ if corrupt or missing chunks hide the exact one.
+    pub(crate) fn offsets_of_time(&self, ms: i64) -> io::Result<RangeInclusive<u64>> {
+        let view = self.view.lock();
+        let (segments, next_offset) = (Vec::from_iter(view.segments.iter().cloned()), view.next_offset);
+        drop(view);
+        find_time(&self.files, &segments, next_offset, ms)
+    }
 }
 
-/// The first chunk that was published at this time or later, or an earlier one whose time is unknown because it is corrupt or missing.
-/// The reader then requests its repair.
-fn find_time(files: &Files, segments: &[Segment], ms: i64) -> io::Result<Option<u64>> {
-    // A segment without a readable first chunk began no later than its successor.
-    let begins_before = |from: usize| -> io::Result<bool> {
+/// See [`Stream::offsets_of_time`].
+fn find_time(files: &Files, segments: &[Segment], next_offset: u64, ms: i64) -> io::Result<RangeInclusive<u64>> {
+    // The time and offset of the first segment from this one on that has a readable first chunk.
+    let known_start = |from: usize| -> io::Result<Option<(i64, u64)>> {
         for segment in &segments[from..] {
             match first_time(files, segment) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Ok(i64::MIN) => {}
-                time => return Ok(time? < ms),
+                time => return Ok(Some((time?, segment.first_offset()))),
             }
         }
-        Ok(false)
+        Ok(None)
     };
-    let (mut low, mut high) = (0, segments.len());
+    let (mut low, mut high, mut latest) = (0, segments.len(), next_offset);
     while low < high {
         let middle = (low + high) / 2;
-        if begins_before(middle)? { low = middle + 1 } else { high = middle }
+        match known_start(middle)? {
+            Some((time, _)) if time < ms => low = middle + 1,
+            start => (high, latest) = (middle, start.map_or(next_offset, |(_, offset)| offset)),
+        }
     }
-    let later = segments.get(low).map(Segment::first_offset);
-    let Some(segment) = low.checked_sub(1).map(|before| &segments[before]) else { return Ok(later) };
+    let later = segments.get(low).map_or(next_offset, Segment::first_offset);
+    let Some(segment) = low.checked_sub(1).map(|before| &segments[before]) else { return Ok(later..=latest) };
     let file = match files.read_segment(segment) {
         // Retention has just deleted it.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(later),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(later..=latest),
         opened => opened?,
     };
     let place = segment::last_place(files, segment, |place| place.timestamp_ms < ms);
-    let (from, mut found) = place.map_or((FIRST_CHUNK, segment.first_offset()), |it| (it.position, it.first_offset));
+    let (from, mut earliest) = place.map_or((FIRST_CHUNK, segment.first_offset()), |it| (it.position, it.first_offset));
     let stopped = segment::walk_past_corruption(
         files,
         segment,
@@ -275,14 +287,15 @@ fn find_time(files: &Files, segments: &[Segment], ms: i64) -> io::Result<Option<
         |_| file.bad_block().is_none(),
         |_, header| {
             if header.timestamp_ms >= ms {
+                latest = header.first_offset;
                 return std::ops::ControlFlow::Break(());
             }
-            found = header.next_offset();
+            earliest = header.next_offset();
             std::ops::ControlFlow::Continue(())
         },
     )?;
     fail_at_bad_block(&file, stopped)?;
-    Ok(Some(found))
+    Ok(earliest..=latest)
 }
 
 pub(crate) fn first_time(files: &Files, segment: &Segment) -> io::Result<i64> {
@@ -436,8 +449,8 @@ impl Reader {
                         // Retention has just deleted it.
                         continue;
                     }
-                    self.next_offset = self.next_offset.max(segment.first_offset());
-                    if self.await_repair() {
+                    let is_after_gap = segment.first_offset() > self.next_offset;
+                    if is_after_gap && !self.skip_to(segment.first_offset())? || self.await_repair() {
                         return Ok(false);
                     }
                     self.repair_requested = None;

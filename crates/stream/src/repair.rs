@@ -346,7 +346,7 @@ impl Stream {
         };
         let reader = TolerantReader::new(Arc::clone(&file), &self.files.segment(segment.name));
         let (mut at, mut scanner) = (Defect { is_unreadable: false, ..defect }, Scanner::new(&reader, segment.bytes));
-        let (mut measured_until, mut space) = (0, None);
+        let (mut measured_until, mut space, mut last_written) = (0, None, None);
         let patched = loop {
             let local = scanner.chunk(at.position)?;
             let is_intact = |(local, chunk): (Header, &[u8])| local.first_offset == at.offset && local.matches(chunk);
@@ -388,6 +388,7 @@ impl Stream {
                 break if at.offset == defect.offset { Patched::Nothing } else { Patched::UpTo(at) };
             };
             file.write_at(&[IoSlice::new(&chunk)], at.position)?;
+            last_written = Some(header.first_offset);
             (at.position, at.offset) = (at.position + header.chunk_bytes(), header.next_offset());
         };
         file.sync()?;
@@ -395,6 +396,7 @@ impl Stream {
         if let Some(grown) = view.segments.iter_mut().find(|it| it.name == at.segment && it.bytes < at.position) {
             (grown.bytes, grown.last_chunk) = (at.position, None);
         }
+        view.last_chunk = view.last_chunk.max(last_written.filter(|_| at.offset == view.next_offset));
         drop(view);
         if is_closed && at.offset >= end_offset {
             self.index_if_missing(&Segment::new(at.segment, at.position), &reader)?;

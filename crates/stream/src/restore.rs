@@ -112,7 +112,7 @@ impl Stream {
                 let (stream, missing) = (self.id, next_offset.saturating_sub(cut.next_offset));
                 let path = self.files.segment(last.name);
                 tracing::error!(stream, missing, path = %path.display(), position = cut.end, "end of a stream is corrupt; its messages are lost on this node");
-                last.is_sealed = true;
+                (last.is_sealed, last.last_chunk) = (true, None);
                 self.repairs.report(stream, cut.next_offset);
             }
         }

@@ -85,12 +85,14 @@ impl Stream {
         let last = match self.files.read_segment(oldest) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             opened => {
-                let (from, mut last) = (segment::look_from(&self.files, oldest, |_| true), None);
+                let (from, mut last, mut end) = (segment::look_from(&self.files, oldest, |_| true), None, 0);
                 let stopped = segment::walk(&opened?, from, oldest.bytes, |position, header| {
                     last = Some(LastChunk { position, timestamp_ms: header.timestamp_ms });
+                    end = header.next_offset();
                     ControlFlow::Continue(())
                 })?;
-                last.filter(|_| !stopped.is_damaged)
+                // The file of a segment that is being repaired ends early, at older messages.
+                last.filter(|_| !stopped.is_damaged && end >= next.first_offset())
             }
         };
         let Some(last) = last else {

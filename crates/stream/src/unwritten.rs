@@ -43,6 +43,14 @@ fn is_descriptor_shortage(error: &io::Error) -> bool {
 }
 
 impl Stream {
+    /// The offset after all messages that can be older than this time, including corrupt, missing and unwritten ones.
+    ///
+    /// # Errors
+    /// The disk cannot be read.
+    pub fn end_before(&self, ms: i64) -> io::Result<u64> {
+        Ok(self.resolve_logged(OffsetSpec::Timestamp(ms))?.max(*self.offsets_of_time(ms)?.end()))
+    }
+
     /// Appends a chunk: readers have it when this returns, unless it has to wait for the disk. An empty one is nothing.
     ///
     /// # Errors

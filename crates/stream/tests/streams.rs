@@ -480,17 +480,11 @@ fn read_with_repairs(streams: &Streams, source: &Streams) -> Vec<u64> {
 
 #[test]
 fn a_reader_that_starts_at_a_time_skips_nothing_that_a_repair_can_supply() {
-    let filled = |fs: &SimFs| {
-        let streams = open(fs);
-        streams.of(7).configure(small_segments());
-        (0..40).for_each(|offset| append(&streams.of(7), 1, 1000 + offset));
-        streams
-    };
-    let source = filled(&SimFs::new(2));
+    let source = one_message_per_second(&SimFs::new(2));
     for fault in ["missing", "first header", "second header", "truncated"] {
         for (victim, first) in (0..5).flat_map(|victim| (0..40).map(move |first| (victim, first))) {
             let fs = SimFs::new(1);
-            let streams = restart(&fs, &filled(&fs));
+            let streams = restart(&fs, &one_message_per_second(&fs));
             let path = segment_paths(&fs).remove(victim);
             match fault {
                 "missing" => fs.remove(&path).expect("it exists"),
@@ -498,7 +492,8 @@ fn a_reader_that_starts_at_a_time_skips_nothing_that_a_repair_can_supply() {
                 "second header" => flip(&fs, &path, 80),
                 _ => fs.open(&path).and_then(|file| file.truncate(100)).expect("it exists"),
             }
-            let spec = OffsetSpec::Timestamp(1000 + first as i64);
+            assert!(streams.of(7).end_before(1000 * first as i64).expect("the disk works") >= first);
+            let spec = OffsetSpec::Timestamp(1000 * first as i64);
             let mut reader = streams.of(7).reader(spec, None).expect("the disk works");
             // A reader waits for a repair only if a worker has asked for reports.
             repair(&streams, &source);
@@ -510,6 +505,52 @@ fn a_reader_that_starts_at_a_time_skips_nothing_that_a_repair_can_supply() {
             assert!(offsets[0] + 8 >= first, "{fault} {victim} {first}: it starts at most one segment early");
         }
     }
+}
+
+/// Truncates a segment after its first chunk.
+fn keep_first_chunk(fs: &SimFs, path: &Path) {
+    let (contents, first) = (fs.contents(path).expect("it exists"), text(0));
+    let end = contents.windows(first.len()).position(|it| it == first).expect("it has the message") + first.len();
+    fs.open(path).and_then(|file| file.truncate(end as u64)).expect("it is writable");
+}
+
+fn one_message_per_second(fs: &SimFs) -> Streams {
+    let streams = open(fs);
+    streams.of(7).configure(small_segments());
+    (0..40).for_each(|offset| append(&streams.of(7), 1, 1000 * offset));
+    streams
+}
+
+#[test]
+fn retention_does_not_take_the_end_of_an_incomplete_segment_for_its_newest_message() {
+    let fs = SimFs::new(1);
+    let streams = one_message_per_second(&fs);
+    keep_first_chunk(&fs, &segment_paths(&fs)[0]);
+    let stream = restart(&fs, &streams).of(7);
+    stream.configure(Settings { max_age_ms: Some(37_000), ..small_segments() });
+    assert_eq!(stream.retain_as_of(40_000, u64::MAX).expect("the disk works"), 0);
+}
+
+#[test]
+fn a_reader_does_not_skip_the_missing_end_of_a_segment_before_a_missing_one() {
+    let fs = SimFs::new(1);
+    let (streams, source) = (one_message_per_second(&fs), one_message_per_second(&SimFs::new(2)));
+    keep_first_chunk(&fs, &segment_paths(&fs)[0]);
+    let streams = restart(&fs, &streams);
+    fs.remove(&segment_paths(&fs)[1]).expect("it exists");
+    assert!(read_with_repairs(&streams, &source).into_iter().eq(0..40));
+}
+
+#[test]
+fn the_last_chunk_is_found_after_the_repair_of_the_newest_segment() {
+    let fs = SimFs::new(1);
+    let (streams, source) = (one_message_per_second(&fs), one_message_per_second(&SimFs::new(2)));
+    let newest = segment_paths(&fs).pop().expect("it has segments");
+    fs.open(&newest).and_then(|file| file.truncate(0)).expect("it is writable");
+    let streams = restart(&fs, &streams);
+    assert_eq!(streams.of(7).resolve(OffsetSpec::Last).expect("the disk works"), 39);
+    assert!(read_with_repairs(&streams, &source).into_iter().eq(0..40));
+    assert_eq!(streams.of(7).status().last_chunk, Some(39));
 }
 
 #[test]

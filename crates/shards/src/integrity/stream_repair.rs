@@ -75,7 +75,15 @@ async fn repair(shards: &Shards, id: u64, stream: &Arc<Stream>, offset: u64) -> 
         shards.integrity().end_acceptance(&path);
         defect.is_unreadable = false;
     }
-    while let Some(rest) = patch_from_any_node(shards, id, stream, defect).await? {
+    loop {
+        let rest = match patch_from_any_node(shards, id, stream, defect).await? {
+            // A patch ends at the next intact chunk, and another defect can follow before the requested offset.
+            None => {
+                blocking(stream, move |stream| stream.find_defect(offset)).await?.filter(|it| it.offset > defect.offset)
+            }
+            rest => rest,
+        };
+        let Some(rest) = rest else { break };
         defect = rest;
     }
     tracing::warn!(stream = id, offset = first, "repaired corrupt or missing stream chunks from another node");
