@@ -254,6 +254,7 @@ impl Driver {
                 let previous = peers.update(from, |peer| {
                     (peer.wants_standby, peer.links, peer.room_bytes) = (Some(is_standby), links, room_bytes);
                     (peer.alarms, peer.has_data, peer.free_bytes) = (alarms, has_data, free_bytes);
+                    peer.is_status_current = true;
                     std::mem::replace(&mut peer.incarnation, run)
                 });
                 peers.levels_received(from, level, &others);

@@ -75,6 +75,8 @@ pub struct PeerState {
     pub wants_standby: Option<bool>,
     /// The incarnation in its last status message; 0 before the first one.
     pub(crate) incarnation: u64,
+    /// That message has arrived on the current link. Otherwise the node can have restarted since.
+    pub(crate) is_status_current: bool,
     /// The resource alarms in that message.
     pub(crate) alarms: u8,
     /// The free disk space in that message, less what [`Peers::claim_disk_space`] has claimed since.
@@ -172,7 +174,7 @@ impl Peers {
             room_bytes: AtomicU64::new(u64::MAX),
             cut_off_at: Mutex::default(),
             outage_at: Mutex::default(),
-            requests: Requests::new(admin_requests),
+            requests: Requests::new(incarnation, admin_requests),
             next_session: AtomicU64::new(1),
             pauses: PauseDetector::new(SHORT_PAUSE),
             long_pauses: PauseDetector::new(until_replaced),
@@ -550,7 +552,7 @@ impl Peers {
         }
         self.update(member, |peer| {
             (peer.is_up, peer.dead_at, peer.name) = (true, None, name.to_owned());
-            peer.responsive_at = self.now();
+            (peer.responsive_at, peer.is_status_current) = (self.now(), false);
         });
         true
     }
@@ -582,6 +584,7 @@ impl Peers {
                 has_data: false,
                 wants_standby: None,
                 incarnation: 0,
+                is_status_current: false,
                 alarms: 0,
                 free_bytes: None,
                 room_bytes: None,
@@ -685,7 +688,7 @@ impl Peers {
         let had_time_to_connect = self.had_time_to_connect();
         let peers = self.states.read();
         match peers.iter().find(|peer| peer.member.raw() == owner.member) {
-            Some(peer) if peer.is_up => peer.incarnation != 0 && peer.incarnation != owner.run,
+            Some(peer) if peer.is_up => peer.is_status_current && peer.incarnation != owner.run,
             // Only the connection to this node is down, so the owner can still serve its queues.
             _ if reported_links(&peers).any(|member| member.raw() == owner.member) => false,
             Some(peer) if self.now() < peer.running_until => false,

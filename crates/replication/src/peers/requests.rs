@@ -57,9 +57,16 @@ pub(super) struct Requests {
 }
 
 impl Requests {
-    pub(super) fn new(admin: mpsc::Sender<IncomingRequest>) -> Self {
+    pub(super) fn new(incarnation: u64, admin: mpsc::Sender<IncomingRequest>) -> Self {
         let (data, receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
-        Self { next_number: AtomicU64::new(0), pending: Mutex::default(), admin, data, data_receiver: receiver.into() }
+        // A late response to an earlier incarnation of this node must not match a request of this one.
+        Self {
+            next_number: AtomicU64::new(incarnation >> 1),
+            pending: Mutex::default(),
+            admin,
+            data,
+            data_receiver: receiver.into(),
+        }
     }
 }
 
@@ -221,6 +228,22 @@ mod tests {
         assert!(timeout(IDLE_TIMEOUT * 2, &mut unanswered).await.is_err());
         peers.update(member, |peer| peer.responsive_at = peers.now());
         assert_eq!(timeout(IDLE_TIMEOUT, unanswered).await, Ok(None));
+    }
+
+    #[test]
+    fn incarnations_do_not_share_request_numbers() {
+        let first_number = |incarnation| Requests::new(incarnation, mpsc::channel(1).0).next_number.into_inner();
+        assert_ne!(first_number(1 << 40), first_number(1 << 41));
+    }
+
+    #[tokio::test]
+    async fn the_status_of_a_previous_link_does_not_end_a_new_incarnation() {
+        let ((peers, _reader), member) = (connected_node(), MemberId::of(PEER));
+        let new = metadata::OwnerNode { run: 8, member: member.raw() };
+        peers.update(member, |peer| (peer.incarnation, peer.is_status_current) = (7, true));
+        assert!(peers.has_ended(new));
+        assert!(peers.add_link(PEER, "b", &Link::new(PEER, Box::new(tokio::io::sink()))));
+        assert!(!peers.has_ended(new));
     }
 
     #[tokio::test(start_paused = true)]
