@@ -255,7 +255,7 @@ impl Connection {
             }
             shards::look_up_in_stream(self.node.shards().context(), stream, lookup).await
         };
-        tokio::time::timeout(CATCH_UP_PATIENCE, ask).await.map_err(|_| Code::StreamNotAvailable)
+        tokio::time::timeout(CATCH_UP_PATIENCE, ask).await.ok().flatten().ok_or(Code::StreamNotAvailable)
     }
 
     fn respond_with_names(&mut self, key: Key, correlation: u32, names: Result<Vec<String>, Code>) {

@@ -48,11 +48,11 @@ impl RemoteStream {
         Ok((!stream.has_ended()).then_some(reader))
     }
 
-    /// The offset of a start position. Returns `None` on timeout.
+    /// The offset of a start position. Returns `None` on timeout, or if the stream was deleted.
     pub(super) async fn resolve(&self, from: OffsetSpec) -> Option<u64> {
         timeout(RESOLVE_TIMEOUT, shards::look_up_in_stream(&self.shards, &self.record, StreamLookup::Position(from)))
             .await
-            .ok()?
+            .ok()??
     }
 
     /// Closes the result and wakes the consumer when the stream has a message with this offset. Dropping the result ends the wait.

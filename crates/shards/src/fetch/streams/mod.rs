@@ -25,6 +25,8 @@ use crate::context::ShardContext;
 
 /// The pause after no replica has answered.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// The longest pause between two reads. A read that keeps failing, for example at a missing segment, must not load the replicas.
+const MAX_READ_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a listing waits for the status of remote streams.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -79,16 +81,22 @@ pub async fn status_of_stream(context: &Arc<ShardContext>, record: &Arc<QueueRec
     stream_statuses(context, std::slice::from_ref(record)).await.remove(&record.id)
 }
 
-/// Asks a stream's leader for a number. It waits for an election, so the caller needs a timeout.
-pub async fn look_up_in_stream(context: &ShardContext, record: &QueueRecord, lookup: StreamLookup) -> Option<u64> {
+/// Asks a stream's leader for a number. It waits for an election, so the caller needs a timeout. The outer `None` means that the
+/// stream was deleted.
+pub async fn look_up_in_stream(
+    context: &ShardContext,
+    record: &QueueRecord,
+    lookup: StreamLookup,
+) -> Option<Option<u64>> {
     let (shard, request) = (record.location.shard()?, Request::Lookup(record.id, lookup));
-    loop {
+    while context.directory().vhost_of(record.id).is_some() {
         if let Some(number) = ask_replicas(context, shard, request.clone(), |mut input| take_optional(&mut input)).await
         {
-            return number;
+            return Some(number);
         }
         sleep(RETRY_INTERVAL).await;
     }
+    None
 }
 
 /// Reads about 256 KiB of a stream. It tries until a replica responds. The two permits limit the memory of the connection's and the
@@ -105,6 +113,7 @@ pub async fn fetch_stream_chunks<'a>(
     // A replica that is behind would make the consumer read again at once.
     let known_end = context.remote_streams.ends.lock().get(&stream).map_or(0, |end| *end.borrow());
     let decode = |input: &[u8]| FetchedChunks::decode(input).filter(|read| read.end > offset || known_end <= offset);
+    let mut retry_interval = RETRY_INTERVAL;
     loop {
         let connection_permit = connection_permits.acquire().await;
         // A read does not wait for the outage permit, because it would block the connection's reads of other shards.
@@ -118,7 +127,8 @@ pub async fn fetch_stream_chunks<'a>(
             }
         }
         drop(connection_permit);
-        sleep(RETRY_INTERVAL).await;
+        sleep(retry_interval).await;
+        retry_interval = (retry_interval + RETRY_INTERVAL).min(MAX_READ_RETRY_INTERVAL);
     }
 }
 
