@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 use warrenmq_tests::http::{Http, WITH_API};
 use warrenmq_tests::methods::{
-    cancel, consume, exchange_bind, exchange_declare, qos, queue_bind, queue_declare, queue_unbind,
+    cancel, consume, exchange_bind, exchange_declare, exchange_delete, qos, queue_bind, queue_declare, queue_unbind,
 };
 use warrenmq_tests::{Node, Wire, With, eventually};
 
@@ -85,6 +85,32 @@ fn a_link_keeps_the_bindings_of_its_second_exchange_while_it_connects() {
     eventually("the link runs", || status(&down) == "running");
     let bindings = up.ctl_ok(&["list_bindings"]);
     assert!(bindings.contains("key-B") && !bindings.contains("key-A"), "{bindings}");
+}
+
+/// The test acts as the other instance, which has created its exchange and is about to delete the previous one.
+#[test]
+fn two_instances_of_a_link_that_connect_together_leave_a_route() {
+    let (up, queue) = (Node::start(), "federation: fed.x -> down");
+    let [own, previous] = ["A", "B"].map(|suffix| format!("{queue} {suffix}"));
+    let mut other = Wire::open(&up);
+    other.call(exchange_declare("fed.x", "direct").with(|m| m.durable = true));
+    other.call(queue_declare(queue).with(|m| m.durable = true));
+    other.call(queue_declare(&own).with(|m| m.exclusive = true));
+    for name in [&previous, &own] {
+        other.call(exchange_declare(name, "fanout").with(|m| m.durable = true));
+        other.call(queue_bind(queue, name, ""));
+        other.call(exchange_bind(name, "fed.x", "key"));
+    }
+    let down = downstream(&up);
+    let mut here = Wire::open(&down);
+    here.call(exchange_declare("fed.x", "direct").with(|m| m.durable = true));
+    here.call(queue_declare("q").with(|m| m.durable = true));
+    here.call(queue_bind("q", "fed.x", "key"));
+    eventually("the link has its binding", || up.ctl_ok(&["list_bindings"]).contains("x-bound-from"));
+    eventually("the link runs", || status(&down) == "running");
+    other.call(exchange_delete(&previous));
+    other.publish("fed.x", "key", "routed");
+    here.has_ready("q", 1);
 }
 
 #[test]

@@ -14,6 +14,7 @@ use amqp::{AMQPValue, FieldArray, FieldTable, Name, encode, short_string};
 use bytes::BytesMut;
 use tokio::sync::watch;
 
+use super::lock::UpstreamLock;
 use super::received::Received;
 use super::upstream::Upstream;
 use crate::client::{CHANNEL, Client};
@@ -232,6 +233,7 @@ async fn prepare_exchange(
         purpose.clone(),
     ];
     let backlog = declare(source, &queue, &table(arguments), false).await?;
+    let lock = UpstreamLock::try_acquire(source, &first, table([purpose.clone()])).await?;
     // The link alternates between two exchanges, so the previous one routes until the new one has all bindings.
     let has_first = has_exchange(source, &first).await?;
     let [before, own] = if has_first { [first, second] } else { [second, first] };
@@ -268,9 +270,12 @@ async fn prepare_exchange(
     let mut binds = BytesMut::new();
     bound.update(host, link, &mut binds);
     source.output.extend_from_slice(&binds);
-    // Its answer comes when all of these have been made.
-    delete_exchange(source, &before).await?;
-    // A second instance of the link can have deleted this one's exchange meanwhile. The refusal makes the link connect again.
+    // Without the lock, two instances of the link could delete each other's exchange, and the upstream would have no route.
+    if let Some(lock) = lock {
+        delete_exchange(source, &before).await?;
+        lock.release(source).await?;
+    }
+    // The response follows the bindings. If another instance has replaced this exchange, the refusal makes the link connect again.
     call(source, exchange::AMQPMethod::Declare(exchange_declare(&bound.exchange))).await?;
     let consume = basic::Consume {
         queue: short_string(&queue)?,

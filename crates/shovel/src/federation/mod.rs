@@ -1,6 +1,7 @@
 //! Federation: exchanges and queues that get messages from other brokers, as policies say.
 
 mod link;
+mod lock;
 mod received;
 mod upstream;
 
