@@ -380,7 +380,7 @@ impl Peers {
     /// The incarnation of a connected node. `None` before its first status message.
     pub fn incarnation_of(&self, member: MemberId) -> Option<u64> {
         let states = self.states.read();
-        states.iter().find(|it| it.member == member && it.is_up && it.incarnation != 0).map(|it| it.incarnation)
+        states.iter().find(|it| it.member == member && it.is_up && it.is_status_current).map(|it| it.incarnation)
     }
 
     /// The union of the connected members' resource alarms. A refused or removed node can stay connected, but no listing shows its alarms.
