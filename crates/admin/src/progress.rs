@@ -75,6 +75,15 @@ impl Progress {
         self.responsive.contains(&member) && self.has_reached_target(group, member) == Some(true)
     }
 
+    /// Whether `voters` form a majority only together with a `writable` one that is catching up. The saturated connection of a
+    /// catch-up delays responses, so a timeout does not show that a voter is current.
+    fn needs_lagging_voter(&self, group: GroupId, voters: Vec<MemberId>, writable: &[MemberId]) -> bool {
+        let connected = || voters.iter().filter(|voter| writable.contains(voter) || self.responsive.contains(voter));
+        let has_timeout = connected().any(|voter| !self.responsive.contains(voter));
+        connected().any(|voter| self.has_reached_target(group, *voter).map_or(has_timeout, |reached| !reached))
+            && !Configuration::of_voters(voters).quorum(|voter| self.is_caught_up(group, voter))
+    }
+
     /// The groups that a member should store.
     fn groups_of(&self, member: MemberId) -> impl Iterator<Item = GroupId> + Clone {
         let is_assigned = move |group: &GroupId| self.map.replicas(*group).is_none_or(|it| it.contains(&member));
@@ -135,16 +144,12 @@ impl Admin {
     /// Whether the other voters of one of this node's groups form a majority only together with a voter that is catching up.
     pub async fn would_leave_lagging_majority(&mut self) -> bool {
         let (progress, me) = (self.settled_progress().await, self.node.peers().me());
+        let writable = self.node.groups().writable_peers();
         self.groups().any(|group| {
             let mut others = self.node.membership().configuration(group).voters;
             let is_voter = others.contains(&me);
             others.retain(|voter| *voter != me);
-            let is_lagging = |voter: &MemberId| {
-                progress.responsive.contains(voter) && progress.has_reached_target(group, *voter) == Some(false)
-            };
-            is_voter
-                && others.iter().any(is_lagging)
-                && !Configuration::of_voters(others).quorum(|voter| progress.is_caught_up(group, voter))
+            is_voter && progress.needs_lagging_voter(group, others, &writable)
         })
     }
 
@@ -209,6 +214,19 @@ mod tests {
 
     fn report(term: u64, committed: u64, follower: u64) -> GroupReport {
         GroupReport { term, committed, matched: [(2, follower)].into() }
+    }
+
+    #[test]
+    fn a_late_response_does_not_hide_a_lagging_voter() {
+        let (group, voters) = (GroupId(0), [1, 2].map(|raw| MemberId::from_raw(raw).unwrap()));
+        let mut progress = Progress { responsive: [voters[1]].into(), ..Progress::default() };
+        assert!(progress.needs_lagging_voter(group, voters.into(), &voters), "the leader has not responded");
+        progress.responsive = [voters[0]].into();
+        progress.add(group, GroupReport { term: 1, committed: 10, matched: [(1, 10), (2, 5)].into() });
+        assert!(progress.needs_lagging_voter(group, voters.into(), &voters));
+        assert!(!progress.needs_lagging_voter(group, voters.into(), &voters[..1]), "the follower is down");
+        progress.add(group, GroupReport { term: 1, committed: 10, matched: [(1, 10), (2, 10)].into() });
+        assert!(!progress.needs_lagging_voter(group, voters.into(), &voters));
     }
 
     #[test]
