@@ -124,7 +124,9 @@ impl Admin {
             return Err(refused("a later command has chosen another leader"));
         };
         self.choose_leaders(earlier).await?;
-        Err(refused("it did not take over in time; check its replication lag, disk and network"))
+        Err(refused(
+            "it did not take over in time; check its replication lag, disk and network, and whether the shard is being copied",
+        ))
     }
 
     /// The load of each durable shard: its share of all queues plus its share of the publish rate.

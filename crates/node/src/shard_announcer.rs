@@ -50,7 +50,7 @@ fn status(shards: &Shards, shard: ShardId, sizes: &mut BTreeMap<ShardId, u64>) -
         term: view.term,
         committed: view.committed,
         configured_at: view.configured_at,
-        lagging: view.lagging_members(),
+        lagging: view.lagging.clone(),
         configuration: view.configuration,
         queues: load.queues(),
         bytes: *sizes.entry(shard).or_insert_with(|| shards.replica_bytes(shard).unwrap_or(0)),

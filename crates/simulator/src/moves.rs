@@ -140,7 +140,7 @@ impl World {
             let Some((_, view)) = self.leaders(group).max_by_key(|(_, view)| view.term) else {
                 return ShardReport { queues: 1, ..ShardReport::default() };
             };
-            let lagging = view.lagging_members();
+            let lagging = view.lagging;
             ShardReport { epoch: Some(0), configuration: view.configuration, lagging, queues: 1, bytes: 0 }
         };
         let reports = (1..self.groups).map(GroupId).map(|group| (group, report(group))).collect();

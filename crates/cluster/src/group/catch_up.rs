@@ -20,12 +20,21 @@ impl Group {
     /// Compares a leader's append with its commit index.
     pub(super) fn track_catch_up(&mut self, append: &Message) {
         // The probes before a snapshot have no commit index.
-        if self.catch_up == CatchUp::Complete || append.term < self.term() || append.commit == 0 {
+        if append.term < self.term() || append.commit == 0 {
+            return;
+        }
+        self.leader_commit = append.commit;
+        if self.catch_up == CatchUp::Complete {
             return;
         }
         let accepted = if append.index <= self.last() { append.index + append.entries.len() as u64 } else { 0 };
         let is_behind = append.commit > accepted.max(self.last());
         self.catch_up = if is_behind { CatchUp::Behind(append.commit) } else { CatchUp::Complete };
+    }
+
+    /// The commit index in the latest append of a leader.
+    pub(crate) fn leader_commit(&self) -> u64 {
+        self.leader_commit
     }
 
     pub(crate) fn is_catching_up(&self) -> bool {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use raft::{
-    CAMPAIGN_TRANSFER, INVALID_ID, ProgressState, StateRole,
+    CAMPAIGN_TRANSFER, INVALID_ID, StateRole,
     eraftpb::{Message, MessageType},
 };
 use storage::{Operation, SimRng};
@@ -40,28 +40,6 @@ const RENEWALS_PER_LEASE: u32 = 4;
 /// A promise is extended by this many measured round trips, so that the lease outlasts the responses in flight.
 const ROUND_TRIPS: u32 = 4;
 
-/// The samples of the commit index per election timeout. A transferee lags by at most two, so it catches up before the transfer
-/// times out.
-const COMMIT_SAMPLES: u32 = 4;
-
-/// Measures a follower's lag in time. The number of missing entries says little, because their sizes differ.
-#[derive(Default)]
-pub(super) struct RecentCommit {
-    /// The commit index at the sample before the latest one.
-    index: u64,
-    latest: u64,
-    ticks_since_latest: u32,
-}
-
-impl RecentCommit {
-    fn tick(&mut self, committed: u64, election_ticks: u32) {
-        self.ticks_since_latest += 1;
-        if self.ticks_since_latest >= election_ticks / COMMIT_SAMPLES {
-            *self = Self { index: self.latest, latest: committed, ticks_since_latest: 0 };
-        }
-    }
-}
-
 impl Group {
     /// Advances Raft's logical clock by one tick.
     pub(crate) fn tick(&mut self, now: Duration, out: &mut Output) {
@@ -87,7 +65,7 @@ impl Group {
         self.after_raft();
         self.announce_log_end(out);
         self.watch_transfer();
-        self.recent_commit.tick(self.committed(), self.config.election_ticks);
+        self.history.tick(self.committed(), self.last(), self.config.election_ticks);
         self.store_commit_index(now);
         if self.leader().is_some() {
             let period = self.config.election_timeout() * CACHE_ELECTION_TIMEOUTS;
@@ -369,16 +347,6 @@ impl Group {
         others
             .filter(|voter| self.can_take_over(*voter))
             .max_by_key(|voter| (progress(*voter).map_or(0, |it| it.matched), std::cmp::Reverse(*voter)))
-    }
-
-    /// Whether a follower has the whole log, or is about to. The group is unavailable while a transferee catches up.
-    pub(crate) fn can_take_over(&self, member: MemberId) -> bool {
-        let progress = self.raft.raft.prs().get(member.raw());
-        // After a reconnect, a follower stays in the probe state until the next append.
-        progress.is_some_and(|it| {
-            it.matched == self.last()
-                || (it.state == ProgressState::Replicate && it.matched >= self.recent_commit.index)
-        })
     }
 
     /// Starts a leadership transfer, and returns whether it did. The leader has no lease and refuses proposals until

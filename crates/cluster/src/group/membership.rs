@@ -6,19 +6,6 @@ use super::Group;
 use crate::member::{Configuration, ConfigurationChange, MemberChange, MemberId};
 use crate::placement::{MIN_VOTERS, leader_by_number};
 
-/// A member has caught up when it lacks at most this many committed entries. Its promotion to voter then delays commits only briefly.
-const CAUGHT_UP: u64 = 256;
-
-/// Whether a member lacks a compacted entry. One that has acknowledged nothing counts, however short the log is.
-fn needs_snapshot(matched: u64, compacted: u64) -> bool {
-    matched < compacted.max(1)
-}
-
-/// Whether a member with this match index has caught up.
-pub(crate) fn is_caught_up(matched: u64, compacted: u64, committed: u64) -> bool {
-    !needs_snapshot(matched, compacted) && matched + CAUGHT_UP >= committed
-}
-
 /// The Raft configuration that the placement assigns to a group.
 #[derive(Clone, Debug)]
 pub(crate) struct Desired {
@@ -42,9 +29,9 @@ impl Group {
         self.desired.as_ref().is_some_and(|desired| !desired.voters.contains(&voter))
     }
 
-    /// Sets the member that the placement assigns as the leader.
-    pub(crate) fn set_preferred_leader(&mut self, leader: MemberId) {
-        self.assigned_leader = Some(leader);
+    /// Sets the member that the placement assigns as the leader. Returns whether that is a change.
+    pub(crate) fn set_preferred_leader(&mut self, leader: MemberId) -> bool {
+        self.assigned_leader.replace(leader) != Some(leader)
     }
 
     /// The voter that should lead, among those for which `may_lead` holds.
@@ -99,10 +86,7 @@ impl Group {
             return;
         }
         let is_current = |member| member == self.me || is_reachable(member) && self.has_caught_up(member);
-        let is_copying = |member: MemberId| {
-            let needs_snapshot = |matched| needs_snapshot(matched, self.last_compacted());
-            member != self.me && is_reachable(member) && self.matched(member).is_some_and(needs_snapshot)
-        };
+        let is_copying = |member| member != self.me && is_reachable(member) && self.needs_snapshot(member);
         let has_quorum = Configuration::of_voters(voters.iter().copied()).quorum(is_current);
         // A current voter is not demoted beside one that is down or needs a snapshot. The latter is demoted instead, until it has caught
         // up. A mere lag does not count, because it is normal for a distant zone.
@@ -195,13 +179,5 @@ impl Group {
     /// Whether this node leads, and no other change is in progress.
     fn may_change_members(&self) -> bool {
         self.is_leader() && self.leading && self.configuration_write.is_none() && !self.raft.raft.has_pending_conf()
-    }
-
-    fn has_caught_up(&self, member: MemberId) -> bool {
-        self.matched(member).is_some_and(|matched| is_caught_up(matched, self.last_compacted(), self.committed()))
-    }
-
-    fn last_compacted(&self) -> u64 {
-        self.raft.raft.raft_log.first_index() - 1
     }
 }

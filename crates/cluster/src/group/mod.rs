@@ -17,6 +17,7 @@ mod epoch;
 mod first_election;
 mod guard;
 mod hard_state;
+mod lag;
 mod lease;
 mod membership;
 mod open;
@@ -69,7 +70,6 @@ use first_election::FirstElection;
 use guard::Verdict;
 use lease::{Lease, Stamp};
 use membership::Desired;
-pub(crate) use membership::is_caught_up;
 use replica_log::ReplicaLog;
 use writes::Writes;
 
@@ -173,7 +173,7 @@ pub(crate) struct Group {
     commit_written: u64,
     /// The ticks since the last periodic write of the commit index.
     ticks_since_commit: u32,
-    recent_commit: election::RecentCommit,
+    history: lag::IndexHistory,
     /// The configuration that the leader works towards, once the application has set one.
     desired: Option<Desired>,
     /// The voter that should lead, if one was set.
@@ -190,6 +190,8 @@ pub(crate) struct Group {
     term_starts: Vec<TermStart>,
     /// Whether this member still lacks the entries that it missed while it was away.
     catch_up: CatchUp,
+    /// The commit index in the latest append of a leader. It can exceed the last index of this log.
+    leader_commit: u64,
     /// The later epoch that has stopped this member. It then takes no part in Raft.
     fenced_by: Option<u64>,
     /// Tracks the commits that full logs block. It does not concern slow disks.

@@ -313,9 +313,9 @@ impl Node {
         }
     }
 
-    /// Whether a peer's reach is at least that of this node. A release that reports no reach is assumed to reach all members.
+    /// Whether a peer's reach is at least that of this node.
     fn has_equal_reach(&self, peer: MemberId) -> bool {
-        self.peers.reach(peer) == 0 || self.peers.reach(peer) >= self.reach
+        self.peers.has_reach(peer, self.reach)
     }
 
     pub(super) fn balance(&mut self, now: Duration) {
@@ -341,7 +341,9 @@ impl Node {
             let reaches_more =
                 |member| self.is_fit(member) && self.peers.is_reachable(member) && self.is_outreached_by(member);
             let is_new = now.saturating_sub(group.leading_since()) < self.config.scaled(REMOVAL_GRACE);
-            let reaches_more = |member| reaches_more(member) && !(is_new && group.is_leaving(member));
+            // A leaving voter hands the group back. This node's catch-up is no reason for that, and can depend on a stable leader.
+            let is_ruled_out = |it| group.is_leaving(it) && (is_new || self.peers.reach(it) <= self.usable_reach);
+            let reaches_more = |member| reaches_more(member) && !is_ruled_out(member);
             let further = || {
                 let member = group.transferee(|member| self.may_lead(member) && reaches_more(member));
                 member.or_else(|| group.transferee(reaches_more))
@@ -351,9 +353,10 @@ impl Node {
                 true if self.is_frozen => {
                     self.transferee(&group, |_| true).or_else(|| group.transferee(|member| self.can_write(member)))
                 }
-                true if must_leave || is_outreached || group.is_blocked() => self.transferee(&group, |_| true),
+                true if group.is_blocked() => self.transferee(&group, |_| true),
+                true if must_leave || is_outreached => self.transferee(&group, |it| !(is_new && group.is_leaving(it))),
                 true => self.faster_leader(&group),
-                false => further().filter(|_| is_outreached).or_else(|| self.better_leader(&group, now)),
+                false => further().filter(|_| is_outreached).or_else(|| self.better_leader(*id, &group, now)),
             };
             moves.extend(to.map(|to| (*id, to)));
         }
@@ -372,7 +375,7 @@ impl Node {
     }
 
     /// Another node that should lead a group which this one leads, and has been able to for long enough.
-    fn better_leader(&self, group: &Group, now: Duration) -> Option<MemberId> {
+    fn better_leader(&self, id: GroupId, group: &Group, now: Duration) -> Option<MemberId> {
         let is_good = |member| member == self.me || self.may_lead(member) && self.has_equal_reach(member);
         // A leaving voter would hand the group back, possibly before this node can complete the change.
         let preferred = group.preferred_leader(is_good).filter(|it| !group.is_leaving(*it))?;
@@ -381,7 +384,14 @@ impl Node {
         let is_quick = || group.configuration().quorum(|voter| voter == self.me || self.peers.has_fast_disk(voter));
         // A transfer to a distant peer can time out. A peer that has just restarted does not know yet that it is distant.
         let is_near = !self.distant_peers.contains_key(&preferred);
-        (preferred != self.me && long_enough && is_near && is_quick() && group.can_take_over(preferred))
-            .then_some(preferred)
+        let is_harmless = || is_quick() && group.can_take_over_quickly(preferred) && !self.would_restart_copy(id);
+        (preferred != self.me && long_enough && is_near && is_harmless()).then_some(preferred)
+    }
+
+    /// Whether a leader change would discard the progress of a snapshot transfer. A standby's transfer can last indefinitely.
+    fn would_restart_copy(&self, group: GroupId) -> bool {
+        self.transfers.sending.iter().any(|((of, to), sending)| {
+            *of == group && sending.stored > 0 && !sending.is_leader_reassigned && !self.standbys.contains(to)
+        })
     }
 }

@@ -119,3 +119,43 @@ fn a_leader_stays_if_its_heartbeats_are_fast_or_no_node_is_closer() {
     run_with_distant_peers(&mut cluster, 15, |host, peer| host == slow || peer == slow);
     assert_eq!(terms(&cluster), before);
 }
+
+#[test]
+fn leadership_does_not_alternate_with_a_leaving_voter() {
+    let mut cluster = balanced_cluster();
+    let leaving = (leader(&cluster) + 1) % 3;
+    let remaining = Vec::from_iter((0..3).filter(|host| *host != leaving).map(member));
+    for (host, node) in cluster.nodes.iter_mut().enumerate() {
+        let mut voters = remaining.clone();
+        // The remaining voters report the lower reach of a catch-up, and wait for a receiver that only they know.
+        if host != leaving {
+            node.avoid_leadership();
+            voters.push(member(3));
+        }
+        node.set_members(GROUP, voters, Vec::new());
+    }
+    cluster.stopped = Some(member(3));
+    let before = terms(&cluster);
+    cluster.run_for(10);
+    assert_eq!(terms(&cluster), before);
+}
+
+#[test]
+fn leader_balancing_waits_while_a_transfer_would_time_out() {
+    let mut cluster = balanced_cluster();
+    let first = leader(&cluster);
+    let preferred = (first + 1) % 3;
+    for step in 0..1200 {
+        // An abrupt rise would cause an election.
+        cluster.latency = Some((member(first), Duration::from_millis(4 * step.min(400))));
+        if step == 600 {
+            cluster.nodes.iter_mut().for_each(|node| node.set_preferred_leader(GROUP, member(preferred)));
+        }
+        assert!(cluster.nodes[first].propose(GROUP, vec![0; 100].into()).is_ok(), "step {step}");
+        cluster.now += Duration::from_millis(10);
+        (0..3).for_each(|host| cluster.step(host));
+    }
+    cluster.latency = None;
+    cluster.run_for(9);
+    assert_eq!(leader(&cluster), preferred);
+}

@@ -23,7 +23,7 @@ pub(super) struct Cluster {
     /// No node can store a snapshot.
     is_disk_full: bool,
     /// This node neither runs nor receives messages.
-    stopped: Option<MemberId>,
+    pub(super) stopped: Option<MemberId>,
     /// A node, and the round trip of its connections.
     pub(super) latency: Option<(MemberId, Duration)>,
     /// The delayed messages, each with its arrival time, sender and receiver.
@@ -71,7 +71,7 @@ impl Cluster {
         }
     }
 
-    fn step(&mut self, host: usize) {
+    pub(super) fn step(&mut self, host: usize) {
         if self.stopped == Some(member(host)) {
             return;
         }
@@ -203,6 +203,23 @@ fn a_snapshot_is_abandoned_for_compaction_unless_a_majority_needs_its_receiver()
 }
 
 #[test]
+fn leader_balancing_waits_for_a_snapshot_transfer_unless_the_leader_is_reassigned() {
+    let mut cluster = Cluster::new();
+    cluster.close_and_reopen();
+    cluster.is_disk_full = true;
+    cluster.nodes[1].drain();
+    cluster.nodes.iter_mut().for_each(|node| node.set_preferred_leader(GROUP, member(1)));
+    cluster.nodes[0].set_members(GROUP, vec![member(0), member(1)], vec![member(2)]);
+    cluster.run_for(5);
+    cluster.nodes[1].revive();
+    cluster.run_for(9);
+    assert!(cluster.nodes[0].view(GROUP).unwrap().leading);
+    [0, 1].into_iter().for_each(|host| cluster.nodes[0].set_preferred_leader(GROUP, member(host)));
+    cluster.run();
+    assert!(cluster.nodes[1].view(GROUP).unwrap().leading);
+}
+
+#[test]
 fn restarted_members_that_have_missed_a_move_elect_no_leader() {
     let placed =
         |hosts: [usize; 3]| AssignedReplicas { possible: hosts.map(member).into(), settled: hosts.map(member).into() };
@@ -246,6 +263,35 @@ fn a_voter_that_has_missed_a_move_does_not_delay_the_first_election() {
         assert!(cluster.nodes[host].view(GROUP).unwrap().leader.is_some(), "node {host}");
         assert_eq!(cluster.nodes[host].awaited_voters(), None, "node {host}");
     }
+}
+
+/// Node 2 is a learner with this round trip, and is to become a voter while the leader commits `entries` of `bytes` each every 10 ms.
+fn is_promoted_under_load(round_trip: Duration, entries: usize, bytes: usize) -> bool {
+    let mut cluster = Cluster::new();
+    cluster.nodes[0].set_members(GROUP, vec![member(0), member(1)], vec![member(2)]);
+    cluster.run();
+    cluster.latency = Some((member(2), round_trip));
+    for step in 0..600 {
+        if step == 300 {
+            cluster.nodes[0].set_members(GROUP, (0..3).map(member).collect(), Vec::new());
+        }
+        (0..entries).for_each(|_| _ = cluster.nodes[0].propose(GROUP, vec![0; bytes].into()).unwrap());
+        cluster.now += Duration::from_millis(10);
+        (0..3).for_each(|host| cluster.step(host));
+    }
+    cluster.nodes[0].view(GROUP).unwrap().configuration.voters.contains(&member(2))
+}
+
+#[test]
+fn a_learner_that_lacks_few_large_entries_is_not_promoted() {
+    assert!(!is_promoted_under_load(Duration::from_millis(1600), 1, 4 << 10));
+    assert!(is_promoted_under_load(Duration::from_millis(1600), 1, 100), "a long round trip alone is no obstacle");
+}
+
+#[test]
+fn a_learner_that_lacks_only_recent_entries_is_promoted() {
+    assert!(is_promoted_under_load(Duration::from_millis(600), 1, 16 << 10));
+    assert!(is_promoted_under_load(Duration::from_millis(140), 40, 100));
 }
 
 #[test]

@@ -81,6 +81,10 @@ pub struct GroupView {
     pub configured_at: Index,
     /// On a leader, the match index of each other member.
     pub matched: Vec<(MemberId, Index)>,
+    /// The highest index that a leader has reported as committed, in an append or a snapshot offer. A follower can lack it.
+    pub leader_commit: Index,
+    /// On a leader, the members that have not caught up.
+    pub lagging: Vec<MemberId>,
     /// Writes that the log has not reported yet.
     pub unwritten: usize,
     /// The disk is full, and the group is retrying a write.
@@ -95,12 +99,6 @@ impl GroupView {
     /// On a leader, whether a member has stored all committed entries.
     pub fn has_committed(&self, member: MemberId) -> bool {
         self.leader == Some(member) || self.matched.iter().any(|it| it.0 == member && it.1 >= self.committed)
-    }
-
-    /// On a leader, the members that have not caught up.
-    pub fn lagging_members(&self) -> Vec<MemberId> {
-        let is_behind = |matched: Index| !crate::group::is_caught_up(matched.0, self.compacted.0, self.committed.0);
-        self.matched.iter().filter(|(_, matched)| is_behind(*matched)).map(|(member, _)| *member).collect()
     }
 }
 
@@ -331,9 +329,11 @@ impl Node {
 
     /// The Raft state of a group on this node.
     pub fn view(&self, group: GroupId) -> Option<GroupView> {
+        let offered = self.transfers.receiving.get(&group).map_or(Index(0), |it| it.snapshot.index);
         let group = self.groups.get(&group)?.lock();
         let others = group.configuration().members().into_iter().filter(|member| *member != self.me);
         let matched = others.filter_map(|member| Some((member, Index(group.matched(member)?))));
+        let matched: Vec<_> = if group.is_leader() { matched.collect() } else { Vec::new() };
         Some(GroupView {
             term: Term(group.term()),
             leader: group.leader(),
@@ -346,7 +346,9 @@ impl Node {
             compacted: Index(group.compacted()),
             configuration: group.configuration().clone(),
             configured_at: Index(group.configured_at()),
-            matched: if group.is_leader() { matched.collect() } else { Vec::new() },
+            leader_commit: offered.max(Index(group.leader_commit())),
+            lagging: matched.iter().map(|(member, _)| *member).filter(|it| !group.has_caught_up(*it)).collect(),
+            matched,
             unwritten: group.unwritten(),
             blocked: group.is_blocked(),
             failed: group.is_failed(),
@@ -513,7 +515,11 @@ impl Node {
             // An earlier release reports no links, and packet loss can affect one direction only.
             let is_linked =
                 |one, other| !self.missing_links.contains(&(one, other)) && !self.missing_links.contains(&(other, one));
-            let keeps_leadership = |peer| self.peers.is_good(peer) && !self.clock_outliers.contains(&peer);
+            let keeps_leadership = |peer| {
+                self.peers.is_good(peer)
+                    && !self.clock_outliers.contains(&peer)
+                    && self.peers.has_reach(peer, self.reach)
+            };
             let may_vote = |member| !self.standbys.contains(&member) && !self.outgoing_nodes.contains(&member);
             for group in self.groups.values_mut().map(Mutex::get_mut) {
                 group.reconcile(can_commit, is_linked, keeps_leadership, may_vote, &self.lost, &self.standbys);
@@ -702,7 +708,10 @@ impl Node {
 
     /// Sets the voter that should lead a group while it is healthy. All nodes must agree. Without one, the group's number decides.
     pub fn set_preferred_leader(&mut self, group: GroupId, leader: MemberId) {
-        self.with_group(group, |group, _| group.set_preferred_leader(leader));
+        if self.with_group(group, |group, _| group.set_preferred_leader(leader)) == Some(true) {
+            let transfers = self.transfers.sending.iter_mut().filter(|((of, _), _)| *of == group);
+            transfers.for_each(|(_, sending)| sending.is_leader_reassigned = true);
+        }
     }
 
     /// Proposes one configuration change.

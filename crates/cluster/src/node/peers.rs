@@ -136,6 +136,11 @@ impl Peers {
         self.0.get(&peer).filter(|peer| peer.up).map_or(0, |peer| peer.status.reach)
     }
 
+    /// Whether a peer has at least this reach. A release that reports no reach is assumed to reach all members.
+    pub(super) fn has_reach(&self, peer: MemberId, reach: u8) -> bool {
+        self.reach(peer) == 0 || self.reach(peer) >= reach
+    }
+
     /// The connected peers that report a stalled disk.
     pub(super) fn stalled(&self) -> impl Iterator<Item = MemberId> {
         self.0.iter().filter(|(_, peer)| peer.up && peer.status.stalled).map(|(member, _)| *member)

@@ -181,6 +181,7 @@ impl Node {
             stored: 0,
             piece_requested: false,
             finished: false,
+            is_leader_reassigned: false,
             active_at: now,
             sent_at: now,
         };

@@ -652,6 +652,7 @@ fn snapshot_pieces_are_not_sent_again_while_they_are_queued() {
     let peer = MemberId::of([2; 16]);
     let snapshot = SnapshotId { index: Index(1), term: Term(1), maker: node.me() };
     let sending = transfer::Sending {
+        is_leader_reassigned: false,
         snapshot,
         term: 1,
         contents: raft::eraftpb::Snapshot::default(),

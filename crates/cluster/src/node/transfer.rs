@@ -45,6 +45,8 @@ pub(super) struct Sending {
     pub(super) piece_requested: bool,
     /// The last piece is sent.
     pub(super) finished: bool,
+    /// The group's preferred leader has changed during the transfer. Leader balancing then does not wait for its end.
+    pub(super) is_leader_reassigned: bool,
     /// When the receiver last responded.
     pub(super) active_at: Duration,
     /// When the offer was last sent.
