@@ -152,8 +152,14 @@ impl Peers {
     pub(crate) fn request_received(&self, incoming: IncomingRequest) {
         let is_admin = matches!(incoming.request, PeerRequest::Admin(_));
         let queue = if is_admin { &self.requests.admin } else { &self.requests.data };
+        let (from, number) = (incoming.from, incoming.number);
         if let Err(error) = queue.try_send(incoming) {
             tracing::warn!(%error, "dropped a request from another node: this node is overloaded or shutting down");
+            // An empty response to a data request is a refusal. The requester then need not wait for its timeout.
+            if !is_admin && let Some(link) = self.link(from) {
+                let refusal = NodeMessage::Response { number, is_last: true, piece: Bytes::new() };
+                link.send(encode_user(refusal.encode(), Class::User));
+            }
         }
     }
 
