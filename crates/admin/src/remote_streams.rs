@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use stream::Status;
 use topology::QueueRecord;
 
+use crate::backups::has_majority;
 use crate::browse::page_to_json;
 use crate::message_filter::MessageFilter;
 use crate::request::Request;
@@ -96,8 +97,13 @@ impl Admin {
         tokio::time::timeout(timeout, barrier).await.unwrap_or(false)
     }
 
-    /// The size and offsets of a stream, wherever it is stored. The caller passes a read barrier first.
+    /// The size and offsets of a stream, wherever it is stored. They are current if its shard has a majority.
     pub(crate) async fn stream_status(&self, record: &Arc<QueueRecord>) -> Result<Status, AdminError> {
+        let is_local = || !self.node.shards().is_remote_stream(record);
+        let needs_barrier = is_local() && record.location.shard().is_some_and(|it| has_majority(&self.node, it));
+        if needs_barrier && !self.pass_read_barrier(record, LOCAL_BARRIER_TIMEOUT).await && is_local() {
+            return Err(outdated_replica(record));
+        }
         shards::status_of_stream(self.node.shards().context(), record).await.ok_or_else(|| no_replica(record))
     }
 

@@ -267,6 +267,7 @@ impl Node {
         if self.peers().has_links() {
             let (shards, connections) = (Arc::clone(&self.shards), Arc::clone(&self.connections));
             abort_on_panic::spawn(monitor_outages(shards, connections, Arc::clone(&self.settings)));
+            abort_on_panic::spawn(shards::watch_replica_lag(Arc::clone(self.shards.context())));
         }
         while let Err(error) = self.wait_for_metadata().await {
             match groups.slow_disks() {

@@ -47,6 +47,7 @@ pub use context::body_cache::{BodyCache, run_eviction};
 pub use context::integrity_state::{Corruption, Integrity, IntegrityCounts, IntegritySettings};
 pub use context::loss_record::Loss;
 pub use context::outages::Outages;
+pub use context::outdated_replicas::watch_replica_lag;
 pub use context::places::Place;
 pub use context::{PendingDeadLetter, ShardContext, ShardSettings};
 pub use fetch::streams::protocol::{FetchedChunks, StreamLookup};

@@ -13,6 +13,7 @@ use stream::{OffsetSpec, Record};
 use tokio::sync::oneshot;
 use topology::{ConnectionId, QueueRecord, ShardId};
 
+use crate::context::outdated_replicas::POLL_INTERVAL;
 use crate::shards::Shards;
 
 /// A replica that needs longer is far behind, and the consumer is better served by another node.
@@ -37,7 +38,7 @@ impl Shards {
     }
 
     /// Sends an empty record through the stream's log and waits until this node has applied it. `id` is an unused connection id.
-    /// Returns `false` on timeout.
+    /// Returns `false` on timeout, or when the replica becomes outdated.
     pub async fn stream_barrier(&self, id: ConnectionId, shard: ShardSlot, stream: QueueId) -> bool {
         let record = Bytes::from(Record::boundary());
         let len = u32::try_from(record.len()).expect("an empty record has a few bytes");
@@ -48,7 +49,16 @@ impl Shards {
         self.mailbox(shard).send(ShardInput::Client(ClientInput::Register(ConnectionHandle::new(id))));
         let _registration = Registration { shards: self, shard, id };
         self.mailbox(shard).send(ShardInput::Replica(ReplicaInput::ReadBarrier(Box::new(batch), done)));
-        matches!(tokio::time::timeout(BARRIER_TIMEOUT, applied).await, Ok(Ok(())))
+        let becomes_outdated = async {
+            let is_outdated = |id| self.outdated_replicas.contains(id) && !self.reads_locally(id);
+            while !self.table().shard_id(shard).is_some_and(is_outdated) {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            result = tokio::time::timeout(BARRIER_TIMEOUT, applied) => matches!(result, Ok(Ok(()))),
+            () = becomes_outdated => false,
+        }
     }
 }
 

@@ -131,9 +131,11 @@ impl Connection {
     /// Waits until `from` resolves on this node's replica as it does on the leader. Returns `false` on timeout, or without a replica.
     pub(crate) async fn can_resolve(&self, stream: &QueueRecord, from: OffsetSpec) -> bool {
         let shards = self.node.shards();
+        if shards.is_remote_stream(stream) {
+            return false;
+        }
         // A barrier is a log entry, and none is written during a disk alarm.
         let is_current = !shards.needs_stream_barrier(stream, from)
-            || shards.is_remote_stream(stream)
             || self.node.alarms().is_disk_short()
             || shards.stream_barrier(self.node.connections().new_id(), shards.slot(stream), stream.id).await;
         is_current && !shards.is_remote_stream(stream)

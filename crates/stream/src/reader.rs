@@ -328,6 +328,12 @@ impl Reader {
         self.stream.has_ended() && self.place.as_ref().is_none_or(is_exhausted)
     }
 
+    /// See [`Stream::set_outdated`].
+    #[must_use]
+    pub fn is_outdated(&self) -> bool {
+        self.stream.view.lock().is_outdated
+    }
+
     /// Moves to another position.
     ///
     /// # Errors

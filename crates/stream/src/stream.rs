@@ -162,6 +162,8 @@ pub(crate) struct View {
     pub(crate) is_deleted: bool,
     /// This node's replica is closing, so the stream receives no more messages.
     pub(crate) is_closed: bool,
+    /// This node's replica is far behind its leader, so other nodes have newer messages.
+    pub(crate) is_outdated: bool,
     /// A segment was begun behind another, and nobody has asked since.
     pub(crate) has_new_segment: bool,
     /// The wakers of the readers at the end. Each reader owns its waker, so an idle stream does not keep closed connections allocated.
@@ -304,6 +306,15 @@ impl Stream {
         drop(view);
         waiting.into_iter().for_each(Waker::wake);
         !was_closed
+    }
+
+    /// Sets whether this node's replica is far behind its leader, and wakes the readers at the end.
+    pub fn set_outdated(&self, is_outdated: bool) {
+        let mut view = self.view.lock();
+        view.is_outdated = is_outdated;
+        let waiting = view.take_waiting();
+        drop(view);
+        waiting.into_iter().for_each(Waker::wake);
     }
 
     /// Whether the stream was deleted or closed.

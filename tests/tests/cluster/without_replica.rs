@@ -268,6 +268,39 @@ fn a_stream_consumer_survives_moves_and_the_failure_of_its_source() {
     receive(&mut behind, 15..40);
 }
 
+/// No catch-up completes at the configured rate.
+#[test]
+fn readers_do_not_wait_for_the_catch_up_of_their_node() {
+    let (cluster, links) =
+        Cluster::start_with_proxies(&format!("{CONFIG}{WITH_STREAMS}catch_up.max_rate = 1\n"), |_| {});
+    let (leader, follower) = (cluster.node(0), cluster.node(2));
+    let receive_bodies = |client: &mut Wire, numbers: Range<usize>| {
+        for number in numbers {
+            let message = client.delivery();
+            assert!(message.text() == body(number), "message {number}");
+            client.send(ack(message.method.delivery_tag));
+        }
+    };
+    declare(leader);
+    fill(leader, 0..2);
+    let mut existing = subscribe(follower, "stream", from(text("first")));
+    receive_bodies(&mut existing, 0..2);
+    let mut native = StreamClient::open(follower);
+    let response = native.0.subscribe(1, "stream", OffsetSpec::Next, 1, &[]).expect("a response");
+    assert_eq!(response.code, Ok(Code::Ok));
+    [0, 1].into_iter().for_each(|peer| links.sever(2, peer));
+    fill(leader, 2..150);
+    (0..2).for_each(|number| await_compaction(cluster.node(number)));
+    links.unblock(&[(2, 0), (0, 2), (2, 1), (1, 2)]);
+    receive_bodies(&mut existing, 2..150);
+    let mut new = subscribe(follower, "stream", from(text("next")));
+    fill(leader, 150..152);
+    receive_bodies(&mut new, 150..152);
+    receive_bodies(&mut existing, 150..152);
+    await_metadata_update(&mut native);
+    exits_with(0, transfer("backup", follower, &follower.directory().join("all.wmqbackup"), &[]));
+}
+
 #[test]
 fn any_node_backs_up_all_shards_that_have_a_majority() {
     let (mut cluster, directory) = (start(5, ""), tempfile::tempdir().expect("a directory"));

@@ -47,6 +47,8 @@ impl Participants {
         let (mut participants, connected) = (Self::default(), node.peers().connected());
         let (map, me) = (node.membership().shard_map(), node.peers().me());
         let frozen = node.peers().frozen_nodes();
+        // The replicas behind a saturated connection become outdated one after another, and each would fail an attempt.
+        let is_behind = is_retry && node.shards().has_outdated_replicas();
         let is_usable = |member| connected.contains(&member) && !frozen.contains(&member);
         for shard in node.shards().table().shard_ids() {
             let (record, leader) = (map.partial_record(shard), node.groups().leader(shard));
@@ -56,7 +58,7 @@ impl Participants {
             });
             match substitute.or(leader).filter(|source| connected.contains(source)) {
                 _ if !has_majority(node, shard) => _ = participants.unavailable.insert(shard),
-                Some(source) if is_leaving => participants.remote.entry(source).or_default().push(shard),
+                Some(source) if is_leaving || is_behind => participants.remote.entry(source).or_default().push(shard),
                 _ if node.shards().reads_locally(shard) => participants.local.push(shard),
                 Some(source) => participants.remote.entry(source).or_default().push(shard),
                 None => _ = participants.unavailable.insert(shard),

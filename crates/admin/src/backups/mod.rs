@@ -154,7 +154,7 @@ impl Admin {
 }
 
 /// Whether this node is connected to a majority of a shard's voters. A cluster with an earlier release waits for all shards.
-fn has_majority(node: &Node, shard: ShardId) -> bool {
+pub(crate) fn has_majority(node: &Node, shard: ShardId) -> bool {
     let (peers, connected) = (node.peers(), node.peers().connected());
     let is_reachable = |member| member == peers.me() || connected.contains(&member);
     let is_available = match node.groups().configuration(shard).filter(|it| !it.is_empty()) {

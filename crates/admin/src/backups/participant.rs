@@ -72,7 +72,7 @@ impl StartedCapture {
             entries.push(entry);
         }
         // A replica that was deleted before its files were pinned has empty streams.
-        let is_stored = |shard: &ShardId| node.shards().reads_locally(*shard);
+        let is_stored = |shard: &ShardId| node.shards().has_replica(*shard);
         ensure!(shards.iter().all(is_stored), "a replica has moved to another node; try again");
         ensure!(!node.shards().failure().is_set(), "this node has failed, and its streams can be incomplete");
         Ok((entries, FinishedCapture { queues, pinned }))

@@ -1,4 +1,4 @@
-//! The background work of a stream consumer whose node has no replica of the stream.
+//! The background work of a stream consumer whose node has no current replica of the stream.
 
 use std::io;
 use std::sync::Arc;
@@ -40,9 +40,13 @@ impl RemoteStream {
 
     /// A reader of this node's replica, if that is current.
     pub(super) fn local_reader(&self, from: OffsetSpec) -> io::Result<Option<Reader>> {
-        let Some(stream) = self.shards.store().streams().find(self.record.id.0).filter(|_| self.is_local()) else {
-            return Ok(None);
-        };
+        if self.is_local() { self.reader_after_barrier(from) } else { Ok(None) }
+    }
+
+    /// A reader of this node's replica, even if that has become outdated since.
+    pub(super) fn reader_after_barrier(&self, from: OffsetSpec) -> io::Result<Option<Reader>> {
+        let stream = self.shards.store().streams().find(self.record.id.0);
+        let Some(stream) = stream.filter(|_| self.shards.has_replica(self.shard)) else { return Ok(None) };
         let reader = stream.reader(from, self.filter.clone())?;
         // The position is wrong if the replica has deleted its files meanwhile.
         Ok((!stream.has_ended()).then_some(reader))

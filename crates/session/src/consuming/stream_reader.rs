@@ -89,11 +89,20 @@ impl Credit {
 enum Start {
     /// This node's replica may be behind the leader, so the start position is resolved after a read barrier.
     NeedsBarrier(OffsetSpec),
-    /// The start position is set when the barrier has passed. The leader resolves it for a node without a replica.
-    AfterBarrier(Arc<OnceLock<OffsetSpec>>),
+    /// The start position is set when the barrier has passed, or the leader has resolved it.
+    AfterBarrier(Arc<OnceLock<Resolved>>),
     /// The reader is at its start position, and the subscription is not confirmed yet.
     Positioned,
     Started,
+}
+
+/// Where a consumer starts.
+#[derive(Clone, Copy)]
+enum Resolved {
+    /// This node's replica has applied the barrier.
+    Local(OffsetSpec),
+    /// The leader's offset, which this node's replica may not have reached.
+    Remote(u64),
 }
 
 pub(super) struct StreamReader {
@@ -264,8 +273,8 @@ impl StreamReader {
         tokio::spawn(async move {
             let has_passed = is_local && shards.stream_barrier(id, shard, queue).await;
             let position = match is_local && remote.is_local() {
-                true => has_passed.then_some(from),
-                false => remote.resolve(from).await.map(OffsetSpec::Offset),
+                true => has_passed.then_some(Resolved::Local(from)),
+                false => remote.resolve(from).await.map(Resolved::Remote),
             };
             position.into_iter().for_each(|position| _ = resolved.set(position));
             if let Some(handle) = handle.upgrade() {
@@ -277,17 +286,17 @@ impl StreamReader {
     /// Allows deliveries, because the subscription is confirmed.
     pub(super) fn start(&mut self) -> Result<(), ReadError> {
         if let Start::AfterBarrier(resolved) = &self.start {
-            let Some(&from) = resolved.get() else {
-                return Err(io::Error::other("timed out waiting for the stream's leader").into());
-            };
-            let is_local = matches!(self.position, Some(ReadPosition::Local(_)));
-            match (if is_local { self.remote.local_reader(from)? } else { None }, from) {
-                (Some(reader), _) => {
-                    self.next_offset = reader.next_offset();
-                    self.position = Some(ReadPosition::Local(reader));
-                }
-                (None, OffsetSpec::Offset(offset)) => self.read_remotely(offset),
-                (None, _) => return Err(io::Error::other("this node's replica has just closed").into()),
+            match resolved.get().copied() {
+                None => return Err(io::Error::other("timed out waiting for the stream's leader").into()),
+                Some(Resolved::Remote(offset)) => self.read_remotely(offset),
+                Some(Resolved::Local(from)) => match (self.remote.reader_after_barrier(from)?, from) {
+                    (Some(reader), _) => {
+                        self.next_offset = reader.next_offset();
+                        self.position = Some(ReadPosition::Local(reader));
+                    }
+                    (None, OffsetSpec::Offset(offset)) => self.read_remotely(offset),
+                    (None, _) => return Err(io::Error::other("this node's replica has just closed").into()),
+                },
             }
         }
         self.start = Start::Started;
@@ -601,6 +610,10 @@ impl StreamReader {
         let waker = Waker::from(Arc::clone(&self.signal));
         if reader.poll_readable(&mut task::Context::from_waker(&waker)) == Poll::Ready(()) {
             // The reader has skipped many chunks and yields to other tasks.
+            waker.wake();
+        } else if reader.is_outdated() && !self.remote.is_local() {
+            let offset = reader.next_offset();
+            self.read_remotely(offset);
             waker.wake();
         }
         Ok(false)

@@ -5,6 +5,7 @@ mod dead_letter_sources;
 pub(crate) mod integrity_state;
 pub(crate) mod loss_record;
 pub(crate) mod outages;
+pub(crate) mod outdated_replicas;
 pub(crate) mod places;
 mod queue_settings;
 pub(crate) mod remote_streams;
@@ -28,6 +29,7 @@ use self::body_cache::BodyCache;
 use self::dead_letter_sources::DeadLetterSources;
 use self::integrity_state::{Integrity, IntegritySettings};
 use self::outages::Outages;
+use self::outdated_replicas::OutdatedReplicas;
 use self::queue_settings::ChangedSettings;
 use self::remote_streams::RemoteStreams;
 
@@ -70,6 +72,7 @@ pub struct ShardContext {
     letters: Arc<Mailbox<PendingDeadLetter>>,
     stream_users: StreamUsers,
     pub(crate) remote_streams: RemoteStreams,
+    pub(crate) outdated_replicas: OutdatedReplicas,
     /// Durable queues that were declared or changed during the replay of the metadata. `None` after the replay.
     withheld: Mutex<Option<FxHashSet<QueueId>>>,
     /// Held for writing while a snapshot replaces the metadata, so that no shard sees half of it.
@@ -139,6 +142,7 @@ impl ShardContext {
             letters: Arc::default(),
             stream_users: StreamUsers::default(),
             remote_streams: RemoteStreams::default(),
+            outdated_replicas: OutdatedReplicas::default(),
             withheld: Mutex::new(Some(FxHashSet::default())),
             metadata_install: RwLock::default(),
             changed_settings: (0..own_shards).map(|_| ChangedSettings::default()).collect(),

@@ -37,8 +37,22 @@ impl Place {
 impl ShardContext {
     /// Whether reads of a shard use this node's files. During a rolling upgrade, every node has a replica and must use it.
     pub fn reads_locally(&self, shard: ShardId) -> bool {
-        self.groups().has_current_replica(shard)
-            || self.peers().has_member_known_below(FeatureLevel::PARTIAL_REPLICATION)
+        self.has_readable_replica(shard) || self.peers().has_member_known_below(FeatureLevel::PARTIAL_REPLICATION)
+    }
+
+    /// Like [`Self::reads_locally`], but also true for an outdated replica. A read after a passed barrier needs no more.
+    pub fn has_replica(&self, shard: ShardId) -> bool {
+        self.groups().has_current_replica(shard) || self.reads_locally(shard)
+    }
+
+    /// Whether a replica of this node is far behind its leader.
+    pub fn has_outdated_replicas(&self) -> bool {
+        self.table().shard_ids().any(|shard| self.outdated_replicas.contains(shard))
+    }
+
+    /// Whether this node has a replica of a shard that is not far behind its leader.
+    pub(crate) fn has_readable_replica(&self, shard: ShardId) -> bool {
+        self.groups().has_current_replica(shard) && !self.outdated_replicas.contains(shard)
     }
 
     /// Whether a record is that of a stream that this node reads from other nodes.

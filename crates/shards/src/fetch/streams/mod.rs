@@ -1,4 +1,4 @@
-//! Reads streams of which this node has no replica.
+//! Reads streams of which this node has no current replica.
 //!
 //! A consumer's whole state is its next offset, so any replica can answer its next read. The leader is asked first, because it has the
 //! newest messages. The consumers at the end of a stream share one long poll.
@@ -121,6 +121,8 @@ pub async fn fetch_stream_chunks<'a>(
         if let Ok(_outage_permit) =
             is_unavailable.then(|| context.remote_streams.outage_permit.try_acquire()).transpose()
         {
+            let _leader_permit =
+                context.remote_streams.permits_of(context.groups().leader(shard)).acquire_owned().await;
             let node_permit = context.remote_streams.read_permits.acquire().await;
             if let Some(read) = ask_replicas(context, shard, request.clone(), decode).await {
                 return (read, connection_permit, node_permit);

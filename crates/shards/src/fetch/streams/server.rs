@@ -38,7 +38,7 @@ pub(crate) async fn respond(context: &ShardContext, shard: ShardId, request: Req
     match request {
         Request::Status(streams) => {
             streams.into_iter().for_each(|id| put_status(&mut out, context.stream_status(id).unwrap_or_default()));
-            context.groups().has_current_replica(shard).then_some(())?;
+            context.has_readable_replica(shard).then_some(())?;
         }
         Request::Read { stream, offset, filter } => {
             read(&open(context, shard, stream)?, offset, filter).await?.put(&mut out);
@@ -61,7 +61,7 @@ pub(crate) async fn respond(context: &ShardContext, shard: ShardId, request: Req
 /// The replica is checked last, because a stream is empty after its replica has closed.
 fn open(context: &ShardContext, shard: ShardId, id: QueueId) -> Option<Arc<Stream>> {
     let stream = context.store().streams().find(id.0).filter(|stream| !stream.has_ended())?;
-    context.groups().has_current_replica(shard).then_some(stream)
+    context.has_readable_replica(shard).then_some(stream)
 }
 
 /// Waits until this node has applied all entries that it has proposed. Returns `None` if it does not lead under a lease.
