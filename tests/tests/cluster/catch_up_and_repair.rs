@@ -73,7 +73,7 @@ pub(crate) fn scrub(node: &Node) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-fn metric(node: &Node, name: &str) -> usize {
+pub(crate) fn metric(node: &Node, name: &str) -> usize {
     let metrics = Http::told(node, "metrics for Prometheus").ask("GET", "/metrics", "").body;
     let value = metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     value.and_then(|value| value.parse().ok()).unwrap_or_else(|| panic!("no metric {name}"))

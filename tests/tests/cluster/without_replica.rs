@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use amq_protocol::protocol::{BasicProperties, confirm};
 use amq_protocol::types::{AMQPValue, FieldTable};
@@ -21,7 +22,9 @@ use warrenmq_tests::stomp::{self, Stomp};
 use warrenmq_tests::stream::{StreamClient, WITH_STREAMS};
 use warrenmq_tests::{Http, Node, Wire, With, eventually, wire10};
 
-use crate::catch_up_and_repair::{BODY_BYTES, CONFIG, assert_has_all, await_compaction, body, declare, files, fill};
+use crate::catch_up_and_repair::{
+    BODY_BYTES, CONFIG, assert_has_all, await_compaction, body, declare, files, fill, metric,
+};
 
 /// The node from which [`cluster_with_empty_node`] has moved all replicas.
 const EMPTY: usize = 3;
@@ -299,6 +302,42 @@ fn readers_do_not_wait_for_the_catch_up_of_their_node() {
     receive_bodies(&mut existing, 150..152);
     await_metadata_update(&mut native);
     exits_with(0, transfer("backup", follower, &follower.directory().join("all.wmqbackup"), &[]));
+}
+
+#[test]
+fn stream_consumers_leave_most_of_a_slow_link_to_the_catch_up() {
+    const MESSAGES: usize = 600;
+    let (mut cluster, links) = Cluster::start_with_proxies(CONFIG, |_| {});
+    declare_stream(cluster.node(0), "s");
+    cluster.is_whole();
+    cluster.stop(2);
+    let mut publisher = Wire::open(cluster.node(0));
+    publisher.call(confirm::Select::default());
+    for number in 1..=MESSAGES as u64 {
+        publisher.publish("", "s", body(0));
+        publisher.all_confirmed(number..=number);
+    }
+    (0..2).for_each(|number| await_compaction(cluster.node(number)));
+    links.limit_bandwidth(1 << 20);
+    cluster.start_one(2);
+    let (node, delivered, is_measured) = (cluster.node(2), AtomicUsize::new(0), AtomicBool::new(false));
+    let fetched = || metric(node, "warrenmq_catch_up_received_bytes_total");
+    let delivered_bytes = std::thread::scope(|scope| {
+        for _ in 0..6 {
+            scope.spawn(|| {
+                let mut client = subscribe(node, "s", from(text("first")));
+                for _ in (0..MESSAGES).take_while(|_| !is_measured.load(Ordering::Relaxed)) {
+                    let tag = client.delivery().method.delivery_tag;
+                    client.send(ack(tag));
+                    delivered.fetch_add(BODY_BYTES, Ordering::Relaxed);
+                }
+            });
+        }
+        eventually("the catch-up has most of the stream", || fetched() >= MESSAGES * BODY_BYTES * 4 / 5);
+        is_measured.store(true, Ordering::Relaxed);
+        delivered.load(Ordering::Relaxed)
+    });
+    assert!(delivered_bytes < MESSAGES * BODY_BYTES / 2, "the consumers fetched {delivered_bytes} bytes");
 }
 
 #[test]

@@ -9,7 +9,7 @@ use amqp10::filter::Filters;
 use inboxes::ReadPosition;
 use runtime::background;
 use shards::{FetchedChunks, ShardContext, Shards, StreamLookup};
-use stream::{FilterSpec, OffsetSpec, Reader};
+use stream::{FilterSpec, OffsetSpec, Reader, Status};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 use topology::{QueueRecord, ShardId};
@@ -38,9 +38,14 @@ impl RemoteStream {
         self.shards.reads_locally(self.shard)
     }
 
-    /// A reader of this node's replica, if that is current.
+    /// A reader of this node's replica, if that is current or has the requested offset.
     pub(super) fn local_reader(&self, from: OffsetSpec) -> io::Result<Option<Reader>> {
-        if self.is_local() { self.reader_after_barrier(from) } else { Ok(None) }
+        let has_offset = |status: Status| matches!(from, OffsetSpec::Offset(offset) if (status.first_offset..status.next_offset).contains(&offset));
+        if self.is_local() || self.shards.stream_status(self.record.id).is_some_and(has_offset) {
+            self.reader_after_barrier(from)
+        } else {
+            Ok(None)
+        }
     }
 
     /// A reader of this node's replica, even if that has become outdated since.

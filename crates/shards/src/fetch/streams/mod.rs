@@ -17,7 +17,7 @@ use storage::varint;
 use stream::{FilterSpec, Status};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use topology::{QueueRecord, ShardId};
 
 use self::protocol::{ANSWERED, FetchedChunks, MAX_STREAMS, Request, StreamLookup, take_optional, take_status};
@@ -27,6 +27,11 @@ use crate::context::ShardContext;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The longest pause between two reads. A read that keeps failing, for example at a missing segment, must not load the replicas.
 const MAX_READ_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// During a catch-up, a full read is followed by a pause of this many times its duration. Consumers then use about a tenth of a
+/// saturated connection.
+const CATCH_UP_PAUSE_FACTOR: u32 = 12;
+/// The longest such pause, so that a read that an outage has prolonged does not block the consumers for long.
+const MAX_CATCH_UP_PAUSE: Duration = Duration::from_secs(8);
 /// How long a listing waits for the status of remote streams.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -121,10 +126,17 @@ pub async fn fetch_stream_chunks<'a>(
         if let Ok(_outage_permit) =
             is_unavailable.then(|| context.remote_streams.outage_permit.try_acquire()).transpose()
         {
-            let _leader_permit =
-                context.remote_streams.permits_of(context.groups().leader(shard)).acquire_owned().await;
+            let leader_permit = context.remote_streams.permits_of(context.groups().leader(shard)).acquire_owned().await;
             let node_permit = context.remote_streams.read_permits.acquire().await;
+            let started = Instant::now();
             if let Some(read) = ask_replicas(context, shard, request.clone(), decode).await {
+                if context.has_outdated_replicas() {
+                    let pause = pause_for_catch_up(&read, started.elapsed());
+                    tokio::spawn(async move {
+                        sleep(pause).await;
+                        drop(leader_permit);
+                    });
+                }
                 return (read, connection_permit, node_permit);
             }
         }
@@ -132,6 +144,14 @@ pub async fn fetch_stream_chunks<'a>(
         sleep(retry_interval).await;
         retry_interval = (retry_interval + RETRY_INTERVAL).min(MAX_READ_RETRY_INTERVAL);
     }
+}
+
+/// How long a read keeps its permit while this node catches up. Each consumer fetches its own copy, so a few of them could otherwise
+/// slow the catch-up below the publish rate, and it would never end.
+fn pause_for_catch_up(read: &FetchedChunks, duration: Duration) -> Duration {
+    let bytes: usize = read.chunks.iter().map(|(_, data)| data.len()).sum();
+    let share_of_full_read = (bytes as f64 / server::READ_BYTES as f64).min(1.0);
+    (duration * CATCH_UP_PAUSE_FACTOR).mul_f64(share_of_full_read).min(MAX_CATCH_UP_PAUSE)
 }
 
 /// Waits until a stream has a message with this offset.

@@ -15,7 +15,7 @@ use super::protocol::{ANSWERED, FetchedChunks, Request, StreamLookup, put_option
 use crate::context::{ShardContext, blocking};
 
 /// A read ends at this many bytes or chunks, which bounds the memory of a consumer.
-const READ_BYTES: usize = 256 * 1024;
+pub(super) const READ_BYTES: usize = 256 * 1024;
 const READ_CHUNKS: usize = 256;
 /// How long a request waits for new messages, a repair or the log. It is half of the requester's shortest timeout.
 const MAX_WAIT: Duration = Duration::from_secs(1);
