@@ -38,14 +38,15 @@ impl RemoteStream {
         self.shards.reads_locally(self.shard)
     }
 
-    /// A reader of this node's replica, if that is current or has the requested offset.
-    pub(super) fn local_reader(&self, from: OffsetSpec) -> io::Result<Option<Reader>> {
+    /// Whether this node's replica is current, or has the requested offset.
+    pub(super) fn can_read_locally(&self, from: OffsetSpec) -> bool {
         let has_offset = |status: Status| matches!(from, OffsetSpec::Offset(offset) if (status.first_offset..status.next_offset).contains(&offset));
-        if self.is_local() || self.shards.stream_status(self.record.id).is_some_and(has_offset) {
-            self.reader_after_barrier(from)
-        } else {
-            Ok(None)
-        }
+        self.is_local() || self.shards.stream_status(self.record.id).is_some_and(has_offset)
+    }
+
+    /// A reader of this node's replica, if [`Self::can_read_locally`] holds.
+    pub(super) fn local_reader(&self, from: OffsetSpec) -> io::Result<Option<Reader>> {
+        if self.can_read_locally(from) { self.reader_after_barrier(from) } else { Ok(None) }
     }
 
     /// A reader of this node's replica, even if that has become outdated since.

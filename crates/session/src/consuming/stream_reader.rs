@@ -611,7 +611,7 @@ impl StreamReader {
         if reader.poll_readable(&mut task::Context::from_waker(&waker)) == Poll::Ready(()) {
             // The reader has skipped many chunks and yields to other tasks.
             waker.wake();
-        } else if reader.is_outdated() && !self.remote.is_local() {
+        } else if reader.is_outdated() && !self.remote.can_read_locally(OffsetSpec::Offset(reader.next_offset())) {
             let offset = reader.next_offset();
             self.read_remotely(offset);
             waker.wake();
