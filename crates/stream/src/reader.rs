@@ -622,13 +622,17 @@ impl Reader {
         self.lags_less_than(IN_MEMORY_BYTES)
     }
 
-    /// Whether the reader is known to be less than `bytes` behind the end of the stream.
+    /// Whether the reader is known to have less than `bytes` to read. It has nothing while its next segment is missing or being repaired.
     #[must_use]
     pub fn lags_less_than(&self, bytes: u64) -> bool {
         let view = self.stream.view.lock();
         match (&self.place, view.segments.back()) {
             (Some(place), Some(last)) if place.segment.name == last.name => last.bytes - place.position < bytes,
-            _ => self.next_offset >= view.next_offset,
+            (place, _) => {
+                let is_within = place.as_ref().is_some_and(|place| place.position < place.segment.bytes);
+                let has_more = is_within || next_segment(&view, place.as_ref(), self.next_offset).is_some();
+                self.next_offset >= view.next_offset || !has_more || self.is_repair_pending()
+            }
         }
     }
 
@@ -682,6 +686,16 @@ mod tests {
         let read = Arc::downgrade(&reader.next_chunk().unwrap().unwrap().file);
         let written = Arc::downgrade(&stream.writer.lock().unsynced[0].1);
         (streams, reader, [written, read])
+    }
+
+    #[test]
+    fn a_reader_has_nothing_to_read_after_a_catch_up_has_deleted_all_segments() {
+        let (streams, ..) = stream_in_use();
+        let stream = streams.of(7);
+        let reader = stream.reader(OffsetSpec::First, None).unwrap();
+        assert!(!reader.is_near_end());
+        stream.view.lock().segments.clear();
+        assert!(reader.is_near_end());
     }
 
     fn open_count(files: &[Weak<dyn File>]) -> usize {

@@ -39,7 +39,7 @@ impl RemoteStream {
     }
 
     /// Whether this node's replica is current, or has the requested offset.
-    pub(super) fn can_read_locally(&self, from: OffsetSpec) -> bool {
+    fn can_read_locally(&self, from: OffsetSpec) -> bool {
         let has_offset = |status: Status| matches!(from, OffsetSpec::Offset(offset) if (status.first_offset..status.next_offset).contains(&offset));
         self.is_local() || self.shards.stream_status(self.record.id).is_some_and(has_offset)
     }

@@ -121,6 +121,8 @@ pub(super) struct StreamReader {
     read_error: Option<ReadError>,
     /// The offset of the last read error that was logged.
     unreadable_offset: Option<u64>,
+    /// The offset that this node's outdated replica could not provide. It is read from another node.
+    blocked_offset: Option<u64>,
     /// Covers the buffers that the consumer had when it last began to wait.
     reservation: Option<Reservation>,
     /// Copies of messages from freed chunks, with their offsets. They follow `next`, and precede `batch`, `chunk` and `ahead`.
@@ -237,6 +239,7 @@ impl StreamReader {
             read_guard: None,
             read_error: None,
             unreadable_offset: None,
+            blocked_offset: None,
             reservation: None,
             copies: VecDeque::new(),
             ahead: VecDeque::new(),
@@ -307,6 +310,13 @@ impl StreamReader {
     fn read_remotely(&mut self, offset: u64) {
         (self.position, self.remote_wait) = (Some(ReadPosition::Remote { offset, is_at_end: false }), None);
         (self.first_offset, self.next_offset) = (self.first_offset.max(offset), offset);
+    }
+
+    /// Reads this offset from another node, even if this node's replica should have it. All buffers are empty.
+    fn leave_outdated_replica(&mut self, offset: u64) {
+        self.blocked_offset = Some(offset);
+        self.read_remotely(offset);
+        Waker::from(Arc::clone(&self.signal)).wake();
     }
 
     /// The offset of the next message, or the offset from which it is searched.
@@ -541,6 +551,10 @@ impl StreamReader {
 
     /// Repeats a failed disk read after a delay, and returns any other error. All buffers are empty.
     fn retry_later(&mut self, error: ReadError) -> Result<bool, ReadError> {
+        if matches!(self.position, Some(ReadPosition::Local(_))) && !self.remote.is_local() {
+            self.leave_outdated_replica(self.next_offset.max(self.first_offset));
+            return Ok(false);
+        }
         let may_be_transient = matches!(&error, ReadError::Io(error) if error.kind() != io::ErrorKind::NotFound);
         if !may_be_transient || !matches!(self.position, Some(ReadPosition::Local(_))) {
             return Err(error);
@@ -571,7 +585,8 @@ impl StreamReader {
         }
         self.remote_wait = None;
         // This node's replica takes over when it has reached the consumer's position.
-        if let Ok(Some(reader)) = self.remote.local_reader(OffsetSpec::Offset(offset))
+        if (self.blocked_offset != Some(offset) || self.remote.is_local())
+            && let Ok(Some(reader)) = self.remote.local_reader(OffsetSpec::Offset(offset))
             && reader.next_offset() >= offset
         {
             self.position = Some(ReadPosition::Local(reader));
@@ -611,10 +626,9 @@ impl StreamReader {
         if reader.poll_readable(&mut task::Context::from_waker(&waker)) == Poll::Ready(()) {
             // The reader has skipped many chunks and yields to other tasks.
             waker.wake();
-        } else if reader.is_outdated() && !self.remote.can_read_locally(OffsetSpec::Offset(reader.next_offset())) {
+        } else if reader.is_outdated() && !self.remote.is_local() {
             let offset = reader.next_offset();
-            self.read_remotely(offset);
-            waker.wake();
+            self.leave_outdated_replica(offset);
         }
         Ok(false)
     }
