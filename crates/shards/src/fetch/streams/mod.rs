@@ -17,11 +17,12 @@ use storage::varint;
 use stream::{FilterSpec, Status};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use topology::{QueueRecord, ShardId};
 
 use self::protocol::{ANSWERED, FetchedChunks, MAX_STREAMS, Request, StreamLookup, take_optional, take_status};
 use crate::context::ShardContext;
+use crate::context::outdated_replicas::POLL_INTERVAL;
 
 /// The pause after no replica has answered.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -30,8 +31,6 @@ const MAX_READ_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// During a catch-up, a full read is followed by a pause of this many times its duration. Consumers then use about a tenth of a
 /// saturated connection.
 const CATCH_UP_PAUSE_FACTOR: u32 = 12;
-/// The longest such pause, so that a read that an outage has prolonged does not block the consumers for long.
-const MAX_CATCH_UP_PAUSE: Duration = Duration::from_secs(8);
 /// How long a listing waits for the status of remote streams.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -107,7 +106,7 @@ pub async fn look_up_in_stream(
 /// Reads about 256 KiB of a stream. It tries until a replica responds. The two permits limit the memory of the connection's and the
 /// node's reads. Neither is held between attempts.
 pub async fn fetch_stream_chunks<'a>(
-    context: &'a ShardContext,
+    context: &'a Arc<ShardContext>,
     shard: ShardId,
     stream: QueueId,
     offset: u64,
@@ -131,9 +130,12 @@ pub async fn fetch_stream_chunks<'a>(
             let started = Instant::now();
             if let Some(read) = ask_replicas(context, shard, request.clone(), decode).await {
                 if context.has_outdated_replicas() {
-                    let pause = pause_for_catch_up(&read, started.elapsed());
+                    let (context, end) =
+                        (Arc::clone(context), Instant::now() + pause_for_catch_up(&read, started.elapsed()));
                     tokio::spawn(async move {
-                        sleep(pause).await;
+                        while Instant::now() < end && context.has_outdated_replicas() {
+                            sleep_until(end.min(Instant::now() + POLL_INTERVAL)).await;
+                        }
                         drop(leader_permit);
                     });
                 }
@@ -147,11 +149,11 @@ pub async fn fetch_stream_chunks<'a>(
 }
 
 /// How long a read keeps its permit while this node catches up. Each consumer fetches its own copy, so a few of them could otherwise
-/// slow the catch-up below the publish rate, and it would never end.
+/// slow the catch-up below the publish rate, and it would never end. The pause has no upper limit, because a chunk can be large.
 fn pause_for_catch_up(read: &FetchedChunks, duration: Duration) -> Duration {
     let bytes: usize = read.chunks.iter().map(|(_, data)| data.len()).sum();
     let share_of_full_read = (bytes as f64 / server::READ_BYTES as f64).min(1.0);
-    (duration * CATCH_UP_PAUSE_FACTOR).mul_f64(share_of_full_read).min(MAX_CATCH_UP_PAUSE)
+    (duration * CATCH_UP_PAUSE_FACTOR).mul_f64(share_of_full_read)
 }
 
 /// Waits until a stream has a message with this offset.
@@ -186,5 +188,17 @@ async fn poll_stream_end(
             ends.remove(&stream);
             return;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_pause_after_a_slow_read_keeps_its_proportion() {
+        let read = FetchedChunks { chunks: vec![(0, vec![0; 4 << 20].into())], next_offset: 1, end: 2 };
+        let duration = Duration::from_secs(8);
+        assert!(pause_for_catch_up(&read, duration) >= duration * 9);
     }
 }
