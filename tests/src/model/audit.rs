@@ -70,9 +70,7 @@ impl<'a> Audit<'a> {
             let may_come_late = |request: &Request| {
                 request.operation == Operation::Declare { queue, passive: false } && request.answered == NEVER
             };
-            // A leader change postpones the deletion, and the passive declaration of a probe then renews a queue with an expiry.
-            let may_be_renewed = spec.durable && spec.expires.is_some() && !history.faults.is_empty();
-            let ends_with_consumer = spec.auto_delete && !may_be_renewed && !history.requests.iter().any(may_come_late);
+            let ends_with_consumer = spec.auto_delete && !history.requests.iter().any(may_come_late);
             match stage {
                 Stage::Draining(_) if ends_with_consumer || spec.owner.is_some() => temporary.push(queue),
                 Stage::Draining(_) | Stage::Absent => {}
