@@ -54,7 +54,7 @@ impl Group {
         is_reachable: impl Fn(MemberId) -> bool,
         is_linked: impl Fn(MemberId, MemberId) -> bool,
         keeps_leadership: impl Fn(MemberId) -> bool,
-        may_vote: impl Fn(MemberId) -> bool,
+        may_keep_vote: impl Fn(MemberId) -> bool,
         lost: &BTreeSet<MemberId>,
         standbys: &BTreeSet<MemberId>,
     ) {
@@ -92,7 +92,7 @@ impl Group {
         // up. A mere lag does not count, because it is normal for a distant zone.
         let is_unusable = |it: MemberId| configuration.voters.contains(&it) && (!is_reachable(it) || is_copying(it));
         for voter in voters.iter_mut().filter(|it| has_quorum && is_unusable(**it)) {
-            let can_stay = |it: MemberId| configuration.voters.contains(&it) && is_current(it) && may_vote(it);
+            let can_stay = |it: MemberId| configuration.voters.contains(&it) && is_current(it) && may_keep_vote(it);
             if let Some(learner) = learners.iter_mut().find(|it| can_stay(**it)) {
                 std::mem::swap(voter, learner);
             }

@@ -220,6 +220,20 @@ fn leader_balancing_waits_for_a_snapshot_transfer_unless_the_leader_is_reassigne
 }
 
 #[test]
+fn a_shrunk_node_does_not_keep_its_vote_in_place_of_a_voter_that_is_down() {
+    let mut cluster = Cluster::with_voters(5);
+    cluster.run();
+    cluster.stopped = Some(member(2));
+    cluster.run_for(9);
+    for node in &mut cluster.nodes {
+        node.set_shrunk(BTreeSet::from([member(3)]));
+        node.set_members(GROUP, (0..3).map(member).collect(), (0..5).map(member).collect());
+    }
+    cluster.run_for(9);
+    assert_eq!(cluster.nodes[0].view(GROUP).unwrap().configuration.voters, [0, 1, 4].map(member));
+}
+
+#[test]
 fn restarted_members_that_have_missed_a_move_elect_no_leader() {
     let placed =
         |hosts: [usize; 3]| AssignedReplicas { possible: hosts.map(member).into(), settled: hosts.map(member).into() };

@@ -155,6 +155,8 @@ pub struct Node {
     lost: BTreeSet<MemberId>,
     /// See [`Node::set_dispensable`].
     dispensable: BTreeSet<MemberId>,
+    /// See [`Node::set_shrunk`].
+    shrunk: BTreeSet<MemberId>,
     /// The start of the current pause between two leadership balancing steps.
     balanced_at: Duration,
     /// When this node last broadcast its status.
@@ -211,6 +213,7 @@ impl Node {
             standbys: BTreeSet::new(),
             lost: BTreeSet::new(),
             dispensable: BTreeSet::new(),
+            shrunk: BTreeSet::new(),
             balanced_at: now,
             status_sent_at: now,
             outreached_since: None,
@@ -487,6 +490,11 @@ impl Node {
         self.dispensable = members;
     }
 
+    /// Sets the members that an operator has shrunk. They give up their votes even if a remaining voter is down.
+    pub fn set_shrunk(&mut self, members: BTreeSet<MemberId>) {
+        self.shrunk = members;
+    }
+
     /// Advances the timers. It must be called at [`Node::deadline`] or earlier.
     pub fn tick(&mut self, now: Duration) {
         let mut ticks = 0;
@@ -521,8 +529,9 @@ impl Node {
                     && self.peers.has_reach(peer, self.reach)
             };
             let may_vote = |member| !self.standbys.contains(&member) && !self.outgoing_nodes.contains(&member);
+            let may_keep_vote = |member| may_vote(member) && !self.shrunk.contains(&member);
             for group in self.groups.values_mut().map(Mutex::get_mut) {
-                group.reconcile(can_commit, is_linked, keeps_leadership, may_vote, &self.lost, &self.standbys);
+                group.reconcile(can_commit, is_linked, keeps_leadership, may_keep_vote, &self.lost, &self.standbys);
                 group.demote_absent_voter(can_commit, may_vote, &self.lost, &self.dispensable);
             }
             self.balance(now);

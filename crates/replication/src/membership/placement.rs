@@ -284,6 +284,7 @@ impl Membership {
         self.groups.with_node(|node, _| {
             node.set_lost(lost.for_this_node);
             node.set_dispensable(dispensable);
+            node.set_shrunk(map.rules.shrunk.clone());
             for (group, Assignment { voters, leader }) in self.groups.ids().zip(&map.assignments) {
                 let replicas = if group == METADATA { Some(metadata_replicas.clone()) } else { map.replicas(group) };
                 if let Some(replicas) = replicas {
