@@ -20,9 +20,9 @@ const PREFETCH: u16 = 100;
 /// How far the audit of one queue is.
 #[derive(Clone, Copy, Debug)]
 enum Stage {
-    /// The next step is a passive declaration.
+    /// The next step is a probe.
     Start,
-    /// A passive declaration was sent on the channel with this number.
+    /// A probe was sent on the channel with this number.
     Counting(u16, RequestId),
     /// A consumer drains the queue.
     Draining(RequestId),
@@ -192,7 +192,9 @@ fn advance(clients: &mut Clients, auditor: ConnectionId, queue: QueueId, stage: 
     }
 }
 
-/// Declares a queue passively until it is absent or, with `then_drain`, until it has no consumers.
+/// Probes a queue until it is absent or, with `then_drain`, until it has no consumers.
+///
+/// Without `then_drain`, the probe is a purge. A passive declaration would cancel the postponed deletion of a queue with `x-expires`.
 fn count(clients: &mut Clients, connection: ConnectionId, queue: QueueId, stage: Stage, then_drain: bool) -> Stage {
     let Some(index) = clients.find091(connection) else { return Stage::Absent };
     let (history, client) = (&mut clients.history, &mut clients.amqp091[index]);
@@ -204,7 +206,7 @@ fn count(clients: &mut Clients, connection: ConnectionId, queue: QueueId, stage:
             match (&history.channels[request.channel].error, request.counts) {
                 (Some(error), _) if error.code == 404 => return Stage::Absent,
                 (Some(_), _) => client.open_channel(history, Mode::Plain),
-                (None, None) => return stage,
+                (None, _) if request.answered == NEVER => return stage,
                 // RabbitMQ updates the counts of a stream only every few seconds.
                 (None, Some((_, consumers)))
                     if then_drain && (consumers == 0 || history.queues[queue].kind == QueueType::Stream) =>
@@ -213,10 +215,11 @@ fn count(clients: &mut Clients, connection: ConnectionId, queue: QueueId, stage:
                     let consume = Operation::Consume { queue, no_ack: false, exclusive: false, priority: 0 };
                     return Stage::Draining(client.request(history, number, consume, false));
                 }
-                (None, Some(_)) => number,
+                (None, _) => number,
             }
         }
         Stage::Draining(_) | Stage::Absent => return stage,
     };
-    Stage::Counting(number, client.request(history, number, Operation::Declare { queue, passive: true }, false))
+    let probe = if then_drain { Operation::Declare { queue, passive: true } } else { Operation::Purge { queue } };
+    Stage::Counting(number, client.request(history, number, probe, false))
 }

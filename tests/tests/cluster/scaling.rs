@@ -609,7 +609,7 @@ fn a_shrink_does_not_wait_for_a_frozen_disk() {
     let (node, file) = (cluster.node(0), freeze_file(cluster.setup(2)));
     std::fs::write(&file, "").expect("the directory exists");
     publish_to_all(node, QUEUES, "second");
-    eventually_within(FROZEN_TIMEOUT, "b has no replicas", || {
+    eventually_within(FROZEN_TIMEOUT, "b has no replicas and no vote", || {
         node.ctl(&["shrink", "b", "--timeout", "5"]).status.success()
     });
     std::fs::remove_file(&file).expect("the file exists");
