@@ -270,7 +270,7 @@ impl Broker {
             Some(
                 "the other running nodes would not be a majority without this one, so nothing was changed. Run start_app, and \
                  start the nodes that are down or remove them with forget_cluster_node. A node with a frozen disk counts as down. \
-                 The other nodes must also reach each other",
+                 The other nodes must also reach each other. Standbys do not count, so add a node if only standbys would remain",
             )
         }
     }

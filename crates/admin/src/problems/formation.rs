@@ -24,7 +24,8 @@ impl Admin {
                 "split_cluster",
                 Severity::Critical,
                 format!("Nodes {own} and {other} belong to different clusters, or have different secrets"),
-                "Nodes with empty disks formed a new cluster while the node with the data was down, or that node has an outdated disk"
+                "`warrenmq recover` was run on a node that could not reach the others, nodes with empty disks formed a new cluster while \
+                 the node with the data was down, or that node has an outdated disk"
                     .to_owned(),
                 "Do not reset a node. If the secrets are the same, follow \"Two clusters\" in the disaster recovery guide",
             ));
