@@ -60,6 +60,21 @@ fn a_reset_does_not_count_a_standby_as_another_copy() {
 }
 
 #[test]
+fn problems_reports_a_cluster_in_which_all_nodes_but_one_are_standbys() {
+    let mut cluster = Cluster::empty();
+    cluster.start_single("a");
+    let is_reported = |cluster: &Cluster| {
+        String::from_utf8_lossy(&cluster.node(0).ctl(&["problems"]).stdout).contains("Node a is the only voter")
+    };
+    join(&mut cluster, "b", STANDBY, 0);
+    assert!(!is_reported(&cluster), "one node with one standby is a supported layout");
+    join(&mut cluster, "c", STANDBY, 0);
+    eventually("the only voter is reported", || is_reported(&cluster));
+    join(&mut cluster, "d", "", 0);
+    eventually("the problem ends with a second voter", || !is_reported(&cluster));
+}
+
+#[test]
 fn a_standby_that_streams_have_filled_catches_up_after_their_deletion() {
     delete_streams_that_fill_the_standby(&["cannot grow", CATCH_UP_LACKS_SPACE]);
 }

@@ -1,4 +1,5 @@
-//! Problems that an empty or restored disk can leave behind: two clusters, or data that has not reached the established one.
+//! Problems that an empty disk, a restored disk or a recovery can leave behind: two clusters, missing voters, or data that has not reached
+//! the established cluster.
 
 use durable::{HANDOVER, HANDOVER_INCOMPLETE, retired_files};
 
@@ -41,6 +42,20 @@ impl Admin {
             ));
         }
         let members = self.node.membership().nodes();
+        // One node with one standby is a deliberate layout. Three nodes are enough for a replicated cluster.
+        let standbys = members.iter().filter(|node| node.is_standby).count();
+        if standbys > 1
+            && members.len() == standbys + 1
+            && members.iter().any(|node| node.name == *own && !node.is_standby)
+        {
+            problems.push(problem(
+                "single_voter",
+                Severity::Warning,
+                format!("Node {own} is the only voter of {} nodes", members.len()),
+                "The other nodes are standbys. A confirm covers only this node's disk, and no node takes over if it fails".to_owned(),
+                "Restart two standbys without cluster.standby, or add two nodes without that setting",
+            ));
+        }
         let listed = self.node.settings().cluster.iter().flat_map(|own| &own.peers).map(|(name, _)| name);
         let expects_peers = members.len() > 1 || listed.clone().count() > 1;
         let peers = self.node.peers();
