@@ -64,7 +64,7 @@ fn problems_reports_a_cluster_in_which_all_nodes_but_one_are_standbys() {
     let mut cluster = Cluster::empty();
     cluster.start_single("a");
     let is_reported = |cluster: &Cluster| {
-        String::from_utf8_lossy(&cluster.node(0).ctl(&["problems"]).stdout).contains("Node a is the only voter")
+        String::from_utf8_lossy(&cluster.node(0).ctl(&["problems"]).stdout).contains("is the only voter")
     };
     join(&mut cluster, "b", STANDBY, 0);
     assert!(!is_reported(&cluster), "one node with one standby is a supported layout");
