@@ -12,6 +12,7 @@ use stream::MAX_REFERENCE_BYTES;
 use stream_protocol::read::{Pairs, Strings};
 use stream_protocol::request::{Call, OffsetSpec, Versions};
 use stream_protocol::{Code, Key, Malformed, answer};
+use tokio::time::Instant;
 use topology::auth::{Access, Permission, Resource, User};
 use topology::{QueueKind, QueueRecord};
 
@@ -180,13 +181,21 @@ impl Connection {
                     }
                 }
                 Ok(stream) => {
-                    let on_its_way = self.client.offset_on_its_way(&stream, reference);
+                    let (on_its_way, started) = (self.client.offset_on_its_way(&stream, reference), Instant::now());
                     // An outdated offset skips only messages that the consumer has processed before. A missing one can skip others.
                     let is_current = on_its_way.is_some() || self.catch_up(&stream, reference).await;
-                    match on_its_way.or_else(|| self.node.shards().stream(&stream).stored_offset(reference)) {
-                        Some(offset) => number(Code::Ok, offset),
-                        None if is_current => number(Code::NoOffset, 0),
-                        None => number(Code::StreamNotAvailable, 0),
+                    let stored = match on_its_way
+                        .or_else(|| self.node.shards().stream(&stream).stored_offset(reference))
+                    {
+                        None if !is_current => {
+                            self.retry_at_leader(&stream, StreamLookup::StoredOffset(reference.into()), started).await
+                        }
+                        stored => Ok(stored),
+                    };
+                    match stored {
+                        Ok(Some(offset)) => number(Code::Ok, offset),
+                        Ok(None) => number(Code::NoOffset, 0),
+                        Err(code) => number(code, 0),
                     }
                 }
                 Err(code) => number(code, 0),
@@ -209,17 +218,16 @@ impl Connection {
     /// The last publishing ID of a reference. With an outdated ID, the publisher would reuse IDs, and the leader would confirm and drop
     /// its new messages as duplicates. This query therefore commits a barrier even during a disk alarm.
     async fn latest_publishing_id(&mut self, stream: &QueueRecord, reference: &str) -> Result<Option<u64>, Code> {
-        if self.must_ask_leader(stream) {
-            return self.ask_leader(stream, StreamLookup::PublishingId(reference.into())).await;
+        let started = Instant::now();
+        if !self.must_ask_leader(stream) && self.client.catch_up(stream).await {
+            let replica = self.node.shards().stream(stream);
+            let id = replica.publisher_sequence(reference);
+            // The replica is checked after the read, because a stream is empty after its replica has closed.
+            if !replica.has_ended() && !self.node.shards().is_remote_stream(stream) {
+                return Ok(id);
+            }
         }
-        if !self.client.catch_up(stream).await {
-            return Err(Code::StreamNotAvailable);
-        }
-        let replica = self.node.shards().stream(stream);
-        let id = replica.publisher_sequence(reference);
-        // The replica is checked after the read, because a stream is empty after its replica has closed.
-        let has_closed = replica.has_ended() || self.node.shards().is_remote_stream(stream);
-        if has_closed { Err(Code::StreamNotAvailable) } else { Ok(id) }
+        self.retry_at_leader(stream, StreamLookup::PublishingId(reference.into()), started).await
     }
 
     /// Waits until the local replica has the offsets that clients have stored through any node. During a disk alarm it writes a barrier
@@ -256,6 +264,20 @@ impl Connection {
             shards::look_up_in_stream(self.node.shards().context(), stream, lookup).await
         };
         tokio::time::timeout(CATCH_UP_PATIENCE, ask).await.ok().flatten().ok_or(Code::StreamNotAvailable)
+    }
+
+    /// Repeats a lookup for which the local replica has no result, for example because it has closed during a move. A query that began at
+    /// `started` and has already timed out is not repeated.
+    async fn retry_at_leader(
+        &mut self,
+        stream: &QueueRecord,
+        lookup: StreamLookup,
+        started: Instant,
+    ) -> Result<Option<u64>, Code> {
+        if started.elapsed() >= CATCH_UP_PATIENCE {
+            return Err(Code::StreamNotAvailable);
+        }
+        self.ask_leader(stream, lookup).await
     }
 
     fn respond_with_names(&mut self, key: Key, correlation: u32, names: Result<Vec<String>, Code>) {
@@ -484,20 +506,18 @@ impl Connection {
 
     async fn resolve(&mut self, name: &str, offset: OffsetSpec, properties: Pairs<'_>) -> (Code, u64) {
         let stream = match self.readable(name).await {
-            Ok(stream) if self.node.shards().is_remote_stream(&stream) => {
-                let lookup = StreamLookup::Chunk(offset_spec(offset), filter_spec(properties));
-                return match self.ask_leader(&stream, lookup).await {
-                    Ok(first) => first.map_or((Code::NoOffset, 0), |first| (Code::Ok, first)),
-                    Err(code) => (code, 0),
-                };
-            }
-            Ok(stream) if !self.can_resolve(&stream, offset_spec(offset)).await => {
-                return (Code::StreamNotAvailable, 0);
-            }
-            Ok(stream) => self.node.shards().stream(&stream),
+            Ok(stream) => stream,
             Err(code) => return (code, 0),
         };
-        let reader = stream.reader(offset_spec(offset), filter_spec(properties));
+        let started = Instant::now();
+        if !self.can_resolve(&stream, offset_spec(offset)).await {
+            let lookup = StreamLookup::Chunk(offset_spec(offset), filter_spec(properties));
+            return match self.retry_at_leader(&stream, lookup, started).await {
+                Ok(first) => first.map_or((Code::NoOffset, 0), |first| (Code::Ok, first)),
+                Err(code) => (code, 0),
+            };
+        }
+        let reader = self.node.shards().stream(&stream).reader(offset_spec(offset), filter_spec(properties));
         reader.map_or((Code::NoOffset, 0), |reader| (Code::Ok, reader.first_match()))
     }
 

@@ -6,6 +6,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
 use amq_protocol::protocol::{BasicProperties, confirm};
 use amq_protocol::types::{AMQPValue, FieldTable};
@@ -233,6 +234,49 @@ fn a_stream_publisher_continues_when_its_node_loses_the_replica() {
     assert_eq!(client.number(&Call::QueryPublisherSequence { reference: "writer", stream: "s" }), 2);
     Wire::open(cluster.node(0)).call(queue_delete("s"));
     await_metadata_update(&mut client);
+}
+
+#[test]
+fn stream_queries_succeed_while_their_node_loses_the_replica() {
+    /// Code 6 is the documented response after this time.
+    const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
+    let cluster = start(4, "");
+    let node = cluster.node(EMPTY);
+    let arguments = table([("x-queue-type", text("stream")), ("x-queue-leader-locator", text("balanced"))]);
+    let mut clients = Vec::from_iter((0..12).map(|number| {
+        let (name, mut client) = (format!("s{number}"), StreamClient::open(node));
+        Wire::open(node).call(queue_declare(&name).with(|m| (m.durable, m.arguments) = (true, arguments.clone())));
+        client.publisher(0, "writer", &name);
+        client.publish(0, &[(7, "only")]);
+        (name, client)
+    }));
+    std::thread::scope(|scope| {
+        let moves = scope.spawn(|| {
+            shrink(&cluster);
+            cluster.node(0).ctl_ok(&["grow", "d", "all"]);
+            eventually("the node has a stream", || stream_files(node) > 0);
+            shrink(&cluster);
+        });
+        while !moves.is_finished() {
+            std::thread::scope(|queries| {
+                for (stream, client) in &mut clients {
+                    queries.spawn(|| {
+                        let sequence = Call::QueryPublisherSequence { reference: "writer", stream };
+                        let offset = Call::QueryOffset { reference: "reader", stream };
+                        for (call, expected) in [(sequence, Code::Ok), (offset, Code::NoOffset)].iter().cycle().take(20)
+                        {
+                            let (started, code) = (Instant::now(), client.code(call));
+                            let has_timed_out = code == Code::StreamNotAvailable && started.elapsed() >= QUERY_TIMEOUT;
+                            assert!(code == *expected || has_timed_out, "{call:?}: {code:?}");
+                        }
+                    });
+                }
+            });
+        }
+    });
+    for (stream, client) in &mut clients {
+        assert_eq!(client.number(&Call::QueryPublisherSequence { reference: "writer", stream }), 7);
+    }
 }
 
 #[test]
