@@ -524,6 +524,31 @@ fn a_join_is_refused_while_a_member_of_that_name_runs() {
     assert!(refusal.contains("is running under this node's name"), "{refusal}");
 }
 
+/// On a cloned machine, the member's address leads to the clone. Only the other members know that the member is running.
+#[test]
+fn a_join_is_refused_while_a_member_of_that_name_runs_at_an_unreachable_address() {
+    let mut cluster = Cluster::empty();
+    let a = cluster.start_single("a@one");
+    let clone_address = free_address().to_string();
+    let setup = |listen: &str| {
+        let mut setup = Setup { data_dir: None, ..cluster.setup(a).clone() };
+        for (flag, value) in [("--node-name", "b@two"), ("--cluster-listen", listen)] {
+            let position = setup.arguments.iter().position(|word| word == flag).expect("the node has this flag");
+            setup.arguments[position + 1] = value.into();
+        }
+        setup
+    };
+    let mut member = setup(&free_address().to_string());
+    member.arguments.extend(["--peers".into(), format!("b@two={clone_address}").into()]);
+    let member = Node::start_as(member);
+    join(&member, cluster.address(a));
+    are_complete(cluster.node(a), &["a@one", "b@two"]);
+
+    let clone = Node::start_as(setup(&clone_address));
+    let (_, refusal) = clone.ctl_fails(&["join_cluster", cluster.address(a), "--timeout", "20"]);
+    assert!(refusal.contains("is running under this node's name"), "{refusal}");
+}
+
 #[test]
 fn a_reset_names_the_remedy_for_an_incomplete_join() {
     let mut cluster = Cluster::empty();

@@ -17,7 +17,7 @@ use storage::StorageError;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::timeout;
 
-use super::quorum_check::{is_unlisted, metadata_log};
+use super::quorum_check::{is_name_connected, is_unlisted, metadata_log};
 use super::stored_formation::{Contacts, store_joined};
 use crate::former_cluster::FormerCluster;
 use crate::settings::{ClusterSettings, is_name_of};
@@ -167,15 +167,16 @@ async fn find_cluster(
     };
     if let Some((_, first)) = contacts.first_mut() {
         // The announced address may not resolve here, but the operator's address does.
-        *first = address.into();
+        *first = address.as_str().into();
     }
-    for (_, address) in contacts.iter().filter(|(name, address)| **name == *own.name && !address.is_empty()) {
-        let probe = probe(credentials.clone(), temporary_identity(own)?, address.to_string(), cluster);
-        if let Ok(Ok(Some((node, _)))) = timeout(PEER_TIMEOUT, probe).await
-            && node.has_data
-            && node.name == own.name
+    for (_, announced) in contacts.iter().filter(|(name, announced)| **name == *own.name && !announced.is_empty()) {
+        let probe = probe(credentials.clone(), temporary_identity(own)?, announced.to_string(), cluster);
+        let probed = timeout(PEER_TIMEOUT, probe).await;
+        // On this host, the announced address can be unreachable or lead to this node, as it does on a cloned machine.
+        if matches!(probed, Ok(Ok(Some((node, _)))) if node.has_data && node.name == own.name)
+            || is_name_connected(credentials.clone(), temporary_identity(own)?, address.clone()).await
         {
-            return Err(JoinError::NameInUse { address: address.to_string() });
+            return Err(JoinError::NameInUse { address: announced.to_string() });
         }
     }
     Ok((cluster, contacts))

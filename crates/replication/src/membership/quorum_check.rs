@@ -12,6 +12,8 @@
 //! | Request | The byte 3 and the member ID (u64). A repair adds its cluster ID (16 bytes), and for each group its number, and the index and the lowest and highest possible term of its last committed and its last entry (u64 each). |
 //! | Response | The byte 3, 1 if the member belongs to the cluster (u8), the groups (u32 each) that do not need it, the [marked](super::log_comparison) groups that have or lack its entries, and 2^31 plus the number of shards (u32) |
 //! | Response for the member ID 0 | The bytes 3 and 0, the term and the index of the last metadata entry, and the members of the metadata group (u64 each). Earlier releases send only the two bytes. |
+//! | Request for a name | The byte 3, 24 zero bytes and a node name |
+//! | Response for a name | The byte 3, and 1 if a member with that name is connected (u8). Earlier releases send 0. |
 //!
 //! A group does not need the member if the responder leads it and a majority without the member has all its committed entries, or if the
 //! member has no replica of it.
@@ -51,6 +53,9 @@ const CONNECTED_MARK: u32 = 1 << 28;
 
 /// The member ID in a request for the responder's [`MetadataLog`]. No member has this ID.
 const METADATA_LOG_ID: u64 = 0;
+
+/// Precedes the name in a request for a name. Earlier releases read it as an unknown member ID and no cluster ID.
+const NAME_PREFIX: [u8; size_of::<u64>() + size_of::<Id>()] = [0; _];
 
 /// Why a node must keep its corrupt data.
 #[derive(Debug, thiserror::Error)]
@@ -285,6 +290,21 @@ pub(crate) async fn is_unlisted(credentials: Credentials, local: Local, address:
     matches!(response, Ok(Some(Response { is_member: false, .. })))
 }
 
+/// Whether the node at `address` responds that it is connected to a member with the name in `local`.
+pub(crate) async fn is_name_connected(credentials: Credentials, local: Local, address: String) -> bool {
+    let body = NAME_PREFIX.into_iter().chain(local.name.bytes()).collect();
+    let response = timeout(HANDSHAKE_TIMEOUT, request(credentials, local, address, body)).await;
+    matches!(response, Ok(Some(Response { is_member: true, .. })))
+}
+
+fn name_response(groups: &Groups, name: &[u8]) -> Bytes {
+    let (members, mut peers) = (groups.peers().members(), groups.peers().list());
+    peers.retain(|peer| peer.is_up && peer.name.as_bytes() == name && members.contains(&peer.member));
+    // The connection of a host that has lost power stays open until it times out.
+    groups.inspect(|node| peers.retain(|peer| !node.is_silent(peer.member)));
+    Bytes::from_iter([QUORUM_TAG, u8::from(!peers.is_empty())])
+}
+
 /// What a node has stored for the metadata group. It does not depend on how many entries the node has applied since its start.
 pub(crate) struct MetadataLog {
     /// The term and the index of the last entry.
@@ -381,6 +401,9 @@ async fn request(credentials: Credentials, local: Local, address: String, body: 
 pub(crate) fn quorum_response(groups: &Groups, map: &ShardMap, request: &[u8]) -> Bytes {
     if request == METADATA_LOG_ID.to_le_bytes().as_slice() {
         return metadata_log_response(groups);
+    }
+    if let Some(name) = request.strip_prefix(&NAME_PREFIX) {
+        return name_response(groups, name);
     }
     let peers = groups.peers();
     let member = request.first_chunk().and_then(|id| MemberId::from_raw(u64::from_le_bytes(*id)));
