@@ -6,7 +6,8 @@ use crate::{Node, Setup, eventually};
 use std::ffi::OsString;
 use std::fs;
 use std::hash::{BuildHasher as _, RandomState};
-use std::net::{SocketAddr, TcpListener};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::os::fd::OwnedFd;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
@@ -41,7 +42,11 @@ pub fn free_port() -> TcpListener {
 /// The address of a [`free_port`], for another process to listen at.
 #[track_caller]
 pub fn free_address() -> SocketAddr {
-    free_port().local_addr().expect("it is bound")
+    let listener = free_port();
+    let address = listener.local_addr().expect("it is bound");
+    // A child that another thread has forked shares the socket until its `exec`. Unlike a close, a shutdown frees the port at once.
+    TcpStream::from(OwnedFd::from(listener)).shutdown(Shutdown::Both).expect("the socket is listening");
+    address
 }
 
 impl Cluster {
