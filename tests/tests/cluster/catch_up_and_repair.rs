@@ -3,12 +3,13 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use amq_protocol::protocol::{BasicProperties, confirm};
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::http::Http;
 use warrenmq_tests::methods::{ack, consume, publish, qos, queue_declare, table, text};
-use warrenmq_tests::{Node, Setup, Wire, With, eventually};
+use warrenmq_tests::{Node, Setup, Wire, With, eventually, eventually_within};
 
 use crate::one_history::copy;
 
@@ -140,7 +141,9 @@ fn an_outdated_catch_up_deletes_no_messages_that_arrived_through_the_log() {
     eventually("the catch-up begins", || remaining(&cluster) > 0);
     transfer(&cluster, "b");
     fill(cluster.node(1), 150..155);
-    eventually("node c has received the log", || cluster.status(1).matches("has all data").count() == 3);
+    // If node b has compacted its log while it was idle, node c copies 6 MB at the limited rate, which takes a minute.
+    let has_all_data = || cluster.status(1).matches("has all data").count() == 3;
+    eventually_within(Duration::from_secs(120), "node c has received the log", has_all_data);
 
     let node = cluster.node(2);
     node.ctl_ok(&["set_disk_free_limit", "1000000GB"]);
