@@ -3,21 +3,17 @@
 use std::sync::Arc;
 
 use amqp::{AMQPValue, FieldTable, Name};
-use inboxes::FeatureLevel;
 use metadata::Vhost;
 use queue::QueueId;
 use session::{Client, ErrorKind, QueueSpec, Refusal};
-use shards::StreamLookup;
 use stream::MAX_REFERENCE_BYTES;
 use stream_protocol::read::{Pairs, Strings};
-use stream_protocol::request::{Call, OffsetSpec, Versions};
+use stream_protocol::request::{Call, Versions};
 use stream_protocol::{Code, Key, Malformed, answer};
-use tokio::time::Instant;
 use topology::auth::{Access, Permission, Resource, User};
 use topology::{QueueKind, QueueRecord};
 
-use crate::stream_client::CATCH_UP_PATIENCE;
-use crate::subscriptions::{Wanted, filter_spec, offset_spec};
+use crate::subscriptions::{Wanted, offset_spec};
 use crate::task::{Connection, Phase};
 
 /// Publishers and subscriptions have numbers of one byte.
@@ -143,7 +139,7 @@ impl Connection {
     /// Commands that change nothing, and whose answers say more than a code.
     async fn question(&mut self, correlation: u32, call: Call<'_>) {
         let key = call.key();
-        let number = |code, number: u64| (code, number);
+        let split = |result: Result<u64, Code>| result.map_or_else(|code| (code, 0), |number| (Code::Ok, number));
         let (code, number) = match call {
             Call::Metadata { streams } => return self.metadata(correlation, streams).await,
             Call::Route { routing_key, super_stream } => {
@@ -156,52 +152,12 @@ impl Connection {
             }
             Call::ExchangeCommandVersions(versions) => return self.exchange_versions(correlation, &versions),
             Call::StreamStats { stream } => return self.stream_stats(correlation, stream).await,
-            Call::QueryPublisherSequence { reference, stream } => match self.readable(stream).await {
-                Ok(stream) => match self.latest_publishing_id(&stream, reference).await {
-                    Ok(id) => number(Code::Ok, id.unwrap_or(0)),
-                    Err(code) => number(code, 0),
-                },
-                Err(code) => number(code, 0),
-            },
-            Call::QueryOffset { reference, stream } => match self.readable(stream).await {
-                Ok(stream) if self.must_ask_leader(&stream) => {
-                    let stored = match self.client.offset_on_its_way(&stream, reference) {
-                        Some(offset) => Ok(Some(offset)),
-                        None => self.ask_leader(&stream, StreamLookup::StoredOffset(reference.into())).await,
-                    };
-                    // An outdated offset skips only messages that the consumer has processed before.
-                    let local = || {
-                        let has_replica = !self.node.shards().is_remote_stream(&stream);
-                        has_replica.then(|| self.node.shards().stream(&stream).stored_offset(reference))?
-                    };
-                    match stored.or_else(|code| local().map(Some).ok_or(code)) {
-                        Ok(Some(offset)) => number(Code::Ok, offset),
-                        Ok(None) => number(Code::NoOffset, 0),
-                        Err(code) => number(code, 0),
-                    }
-                }
-                Ok(stream) => {
-                    let (on_its_way, started) = (self.client.offset_on_its_way(&stream, reference), Instant::now());
-                    // An outdated offset skips only messages that the consumer has processed before. A missing one can skip others.
-                    let is_current = on_its_way.is_some() || self.catch_up(&stream, reference).await;
-                    let stored = match on_its_way
-                        .or_else(|| self.node.shards().stream(&stream).stored_offset(reference))
-                    {
-                        None if !is_current => {
-                            self.retry_at_leader(&stream, StreamLookup::StoredOffset(reference.into()), started).await
-                        }
-                        stored => Ok(stored),
-                    };
-                    match stored {
-                        Ok(Some(offset)) => number(Code::Ok, offset),
-                        Ok(None) => number(Code::NoOffset, 0),
-                        Err(code) => number(code, 0),
-                    }
-                }
-                Err(code) => number(code, 0),
-            },
+            Call::QueryPublisherSequence { reference, stream } => {
+                split(self.query_publishing_id(stream, reference).await)
+            }
+            Call::QueryOffset { reference, stream } => split(self.query_offset(stream, reference).await),
             Call::ResolveOffsetSpec { stream, offset, properties } => {
-                let (code, offset) = self.resolve(stream, offset, properties).await;
+                let (code, offset) = split(self.resolve(stream, offset, properties).await);
                 self.count_error(code);
                 const OFFSET: u16 = 4;
                 return answer::response_with(self.output.buffer(), key, correlation, code, |writer| {
@@ -213,71 +169,6 @@ impl Connection {
         };
         self.count_error(code);
         answer::response_with(self.output.buffer(), key, correlation, code, |writer| writer.u64(number));
-    }
-
-    /// The last publishing ID of a reference. With an outdated ID, the publisher would reuse IDs, and the leader would confirm and drop
-    /// its new messages as duplicates. This query therefore commits a barrier even during a disk alarm.
-    async fn latest_publishing_id(&mut self, stream: &QueueRecord, reference: &str) -> Result<Option<u64>, Code> {
-        let started = Instant::now();
-        if !self.must_ask_leader(stream) && self.client.catch_up(stream).await {
-            let replica = self.node.shards().stream(stream);
-            let id = replica.publisher_sequence(reference);
-            // The replica is checked after the read, because a stream is empty after its replica has closed.
-            if !replica.has_ended() && !self.node.shards().is_remote_stream(stream) {
-                return Ok(id);
-            }
-        }
-        self.retry_at_leader(stream, StreamLookup::PublishingId(reference.into()), started).await
-    }
-
-    /// Waits until the local replica has the offsets that clients have stored through any node. During a disk alarm it writes a barrier
-    /// only if the replica has no offset for `reference` and can be outdated.
-    async fn catch_up(&mut self, stream: &QueueRecord, reference: &str) -> bool {
-        let shards = self.node.shards();
-        let skips_barrier = self.node.alarms().is_disk_short()
-            && (!shards.needs_stream_barrier(stream, offset_spec(OffsetSpec::Next))
-                || shards.stream(stream).stored_offset(reference).is_some());
-        let has_passed = skips_barrier || self.client.catch_up(stream).await;
-        // A replica that has closed meanwhile has no data.
-        has_passed && !self.node.shards().is_remote_stream(stream)
-    }
-
-    /// Whether this node has no replica of a stream, or cannot [catch up](Self::catch_up) with its leader.
-    fn must_ask_leader(&self, stream: &QueueRecord) -> bool {
-        let peers = self.node.peers();
-        // Earlier releases answer no lookup.
-        let is_follower = |shard| {
-            let leader = self.node.groups().leader(shard);
-            leader.is_none_or(|it| it != peers.me() && peers.peer_supports(it, FeatureLevel::PARTIAL_REPLICATION))
-        };
-        self.node.shards().is_remote_stream(stream)
-            || self.node.alarms().is_disk_short() && stream.location.shard().is_some_and(is_follower)
-    }
-
-    /// Looks up a number at the leader of a stream. The publishes and offsets that this node has sent precede it. During a disk alarm,
-    /// that holds only for a [publishing ID](Self::latest_publishing_id).
-    async fn ask_leader(&mut self, stream: &QueueRecord, lookup: StreamLookup) -> Result<Option<u64>, Code> {
-        let ask = async {
-            if matches!(lookup, StreamLookup::PublishingId(_)) || !self.node.alarms().is_disk_short() {
-                self.client.commit(stream, self.node.connections().new_id()).await;
-            }
-            shards::look_up_in_stream(self.node.shards().context(), stream, lookup).await
-        };
-        tokio::time::timeout(CATCH_UP_PATIENCE, ask).await.ok().flatten().ok_or(Code::StreamNotAvailable)
-    }
-
-    /// Repeats a lookup for which the local replica has no result, for example because it has closed during a move. A query that began at
-    /// `started` and has already timed out is not repeated.
-    async fn retry_at_leader(
-        &mut self,
-        stream: &QueueRecord,
-        lookup: StreamLookup,
-        started: Instant,
-    ) -> Result<Option<u64>, Code> {
-        if started.elapsed() >= CATCH_UP_PATIENCE {
-            return Err(Code::StreamNotAvailable);
-        }
-        self.ask_leader(stream, lookup).await
     }
 
     fn respond_with_names(&mut self, key: Key, correlation: u32, names: Result<Vec<String>, Code>) {
@@ -320,7 +211,7 @@ impl Connection {
         self.find(name).ok_or(Code::StreamDoesNotExist)
     }
 
-    async fn readable(&self, name: &str) -> Result<Arc<QueueRecord>, Code> {
+    pub(crate) async fn readable(&self, name: &str) -> Result<Arc<QueueRecord>, Code> {
         self.allowed(name, Permission::Read).await
     }
 
@@ -502,23 +393,6 @@ impl Connection {
         answer::response_with(self.output.buffer(), Key::StreamStats, correlation, code, |writer| {
             writer.list(numbers.into_iter().flatten(), |writer, (name, number)| writer.string(name).i64(number))
         });
-    }
-
-    async fn resolve(&mut self, name: &str, offset: OffsetSpec, properties: Pairs<'_>) -> (Code, u64) {
-        let stream = match self.readable(name).await {
-            Ok(stream) => stream,
-            Err(code) => return (code, 0),
-        };
-        let started = Instant::now();
-        if !self.can_resolve(&stream, offset_spec(offset)).await {
-            let lookup = StreamLookup::Chunk(offset_spec(offset), filter_spec(properties));
-            return match self.retry_at_leader(&stream, lookup, started).await {
-                Ok(first) => first.map_or((Code::NoOffset, 0), |first| (Code::Ok, first)),
-                Err(code) => (code, 0),
-            };
-        }
-        let reader = self.node.shards().stream(&stream).reader(offset_spec(offset), filter_spec(properties));
-        reader.map_or((Code::NoOffset, 0), |reader| (Code::Ok, reader.first_match()))
     }
 
     async fn metadata(&mut self, correlation: u32, streams: Strings<'_>) {

@@ -21,6 +21,7 @@ mod output;
 mod publish_budget;
 mod publish_lease;
 mod publishers;
+mod queries;
 mod single_active;
 mod socket;
 mod stream_client;

@@ -16,8 +16,8 @@ use stream::{Record, RecordBuilder};
 use tokio::sync::oneshot;
 use topology::{ConnectionId, QueueRecord};
 
-/// How long a question waits until this node's copy of a stream is up to date: longer than an election, shorter than clients wait for an answer (10 s).
-pub(crate) const CATCH_UP_PATIENCE: Duration = Duration::from_secs(4);
+/// The time that a query waits for the local replica or the leader. It exceeds an election, and is below the timeout of clients (10 s).
+pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The memory that a batch in flight takes beside its ops. Each stored offset is a batch of about 20 bytes.
 const BATCH_OVERHEAD_BYTES: usize = 512;
@@ -29,7 +29,7 @@ pub async fn store_offset(node: &node::Node, stream: &QueueRecord, reference: &s
     let mut client = StreamClient::new(node.shards(), node.connections().new_id());
     client.store_offset(stream, reference, offset);
     let is_committed = if node.shards().is_remote_stream(stream) {
-        tokio::time::timeout(CATCH_UP_PATIENCE, client.commit(stream, node.connections().new_id())).await.is_ok()
+        tokio::time::timeout(QUERY_TIMEOUT, client.commit(stream, node.connections().new_id())).await.is_ok()
     } else {
         client.catch_up(stream).await
     };
@@ -136,7 +136,7 @@ impl StreamClient {
         self.shards
             .mailbox(self.shards.slot(stream))
             .send(ShardInput::Replica(ReplicaInput::ReadBarrier(Box::new(batch), done)));
-        matches!(tokio::time::timeout(CATCH_UP_PATIENCE, applied).await, Ok(Ok(())))
+        matches!(tokio::time::timeout(QUERY_TIMEOUT, applied).await, Ok(Ok(())))
     }
 
     /// Waits until the stream's shard has committed everything that this node has sent to it. It needs no local replica.
