@@ -65,10 +65,7 @@ impl Cluster {
     /// The same; `change` may have other wishes for a node, by its number.
     #[track_caller]
     pub fn start_as(config: &str, change: impl Fn(usize, &mut Setup)) -> Cluster {
-        // Held all at once, so that they differ; free again when the nodes want them.
-        let held = NAMES.map(|_| free_port());
-        let addresses = held.each_ref().map(|listener| listener.local_addr().expect("it is bound").to_string());
-        drop(held);
+        let addresses = NAMES.map(|_| free_address().to_string());
         Cluster::start_at(&addresses, config, change)
     }
 
@@ -127,9 +124,7 @@ impl Cluster {
     /// Starts one node per configuration, named `a`, `b` and so on, and waits until all are ready. `change` adjusts each setup.
     #[track_caller]
     pub fn start_many(configs: &[String], change: impl Fn(&mut Setup)) -> Cluster {
-        let held: Vec<TcpListener> = configs.iter().map(|_| free_port()).collect();
-        let address = |listener: TcpListener| listener.local_addr().expect("it is bound").to_string();
-        let nodes: Vec<(char, String)> = ('a'..).zip(held.into_iter().map(address)).collect();
+        let nodes: Vec<(char, String)> = ('a'..).zip(configs.iter().map(|_| free_address().to_string())).collect();
         let peers: Vec<String> = nodes.iter().map(|(name, address)| format!("{name}={address}")).collect();
         let mut cluster = Cluster::empty();
         for ((name, address), config) in nodes.into_iter().zip(configs) {
@@ -178,11 +173,7 @@ impl Cluster {
     }
 
     fn add_single(&mut self, name: &str, config: &str) {
-        let address = {
-            let held = free_port();
-            held.local_addr().expect("it is bound").to_string()
-        };
-        self.add(name, address, config, &[]);
+        self.add(name, free_address().to_string(), config, &[]);
     }
 
     fn add(&mut self, name: &str, address: String, config: &str, more: &[&str]) {
@@ -326,8 +317,7 @@ impl Cluster {
 
     /// A node that does not run gets another name and address, which only itself is told of.
     pub fn rename(&mut self, number: usize, name: &str) {
-        let held = free_port();
-        let address = held.local_addr().expect("it is bound").to_string();
+        let address = free_address().to_string();
         let arguments = &mut self.setups[number].arguments;
         let value = |option: &str| 1 + arguments.iter().position(|word| word == option).expect("all nodes have it");
         let places = ["--node-name", "--cluster-listen", "--peers"].map(value);

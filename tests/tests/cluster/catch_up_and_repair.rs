@@ -141,7 +141,7 @@ fn an_outdated_catch_up_deletes_no_messages_that_arrived_through_the_log() {
     eventually("the catch-up begins", || remaining(&cluster) > 0);
     transfer(&cluster, "b");
     fill(cluster.node(1), 150..155);
-    // If node b has compacted its log while it was idle, node c copies 6 MB at the limited rate, which takes a minute.
+    // If node b sends a snapshot instead of log entries, node c copies 6 MB at the limited rate, which takes a minute.
     let has_all_data = || cluster.status(1).matches("has all data").count() == 3;
     eventually_within(Duration::from_secs(120), "node c has received the log", has_all_data);
 
