@@ -58,6 +58,7 @@ def main() -> None:
     mode = modes.add_parser("standby", parents=[common], help="confirm latency with a distant and a paused standby")
     mode.set_defaults(run=standby)
     mode.add_argument("--round-trip-ms", type=int, default=100, help="round-trip time of the standby's links")
+    mode.add_argument("--standby-dir", default="/dev/shm", help="parent of the standby's data, on another device")
     mode.add_argument("--rounds", type=int, default=5)
     mode.add_argument("--seconds", type=int, default=8, help="duration of each sample")
     mode.add_argument("--rate", type=int, default=1200, help="messages per second in total")

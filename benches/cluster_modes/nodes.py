@@ -36,6 +36,8 @@ class Node:
     """A broker process. `peers` maps node numbers to the inter-node ports that the nodes announce."""
 
     process: subprocess.Popen[bytes]
+    # A command that executes the broker in its own process.
+    launcher: Sequence[str] = ()
 
     def __init__(
         self, options: Namespace, directory: Path, number: int, peers: dict[int, int], settings: Sequence[str] = ()
@@ -58,7 +60,8 @@ class Node:
 
     def start(self) -> None:
         with self.log.open("w") as log:
-            self.process = subprocess.Popen([self.binary, "server", *self.arguments], stdout=log, stderr=log)
+            command = [*self.launcher, self.binary, "server", *self.arguments]
+            self.process = subprocess.Popen(command, stdout=log, stderr=log)
 
     def is_ready(self) -> bool:
         if self.process.poll() is not None:

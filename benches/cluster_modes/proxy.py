@@ -1,6 +1,7 @@
 """A TCP proxy on loopback that delays both directions. Unlike netem, it needs no kernel module and no privileges."""
 
 import contextlib
+import os
 import queue
 import socket
 import socketserver
@@ -46,6 +47,8 @@ class Connection(socketserver.BaseRequestHandler):
     server: Proxy
 
     def handle(self) -> None:
+        # A real link takes no CPU time from the nodes. The threads of this connection inherit the policy.
+        os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
         try:
             target = socket.create_connection(("127.0.0.1", self.server.target_port))
         except OSError:  # The node is not running.

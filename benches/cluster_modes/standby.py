@@ -4,8 +4,10 @@ import json
 import shutil
 import signal
 import statistics
+import tempfile
 import time
 from argparse import Namespace
+from pathlib import Path
 
 from .nodes import BALANCED, SHARDS, Node, await_balance, cluster, cluster_port, queue_range, running, wait_for
 from .proxy import Proxy, delaying_proxy
@@ -53,11 +55,14 @@ def connect_through(proxy: Proxy, node: Node, observer: Node) -> set[object]:
     raise RuntimeError("the standby's links bypass the proxy")
 
 
-def sample_with_standby(options: Namespace, voters: list[Node]) -> tuple[Latency, Latency]:
+def sample_with_standby(options: Namespace, voters: list[Node], directory: Path) -> tuple[Latency, Latency]:
     """Adds a standby, measures while it runs and while it is paused, and removes it."""
     port = cluster_port(options, VOTERS)
     proxy_port = port + 1
-    node = Node(options, voters[0].data.parent, VOTERS, {VOTERS: proxy_port}, ["cluster.standby = true"])
+    shutil.copy(voters[0].data.parent / "secret", directory)
+    node = Node(options, directory, VOTERS, {VOTERS: proxy_port}, ["cluster.standby = true"])
+    # A real standby has its own cores. This one gets only the CPU time that the voters and the clients leave.
+    node.launcher = ["chrt", "--idle", "0"]
     with delaying_proxy(proxy_port, port, options.round_trip_ms / 1000) as proxy, running(node):
         wait_for(node.is_ready, "the standby did not start")
         node.join(voters[0])
@@ -68,7 +73,6 @@ def sample_with_standby(options: Namespace, voters: list[Node]) -> tuple[Latency
         node.process.send_signal(signal.SIGSTOP)
         paused = sample(options, voters, "paused standby")
     voters[0].ctl("forget_cluster_node", node.name)
-    shutil.rmtree(node.data)
     await_balance(voters)
     return distant, paused
 
@@ -80,7 +84,8 @@ def standby(options: Namespace) -> None:
         before = sample(options, voters, "no standby")
         ratios: dict[str, list[Latency]] = {"distant standby": [], "paused standby": [], "no standby": []}
         for _ in range(options.rounds):
-            distant, paused = sample_with_standby(options, voters)
+            with tempfile.TemporaryDirectory(dir=options.standby_dir) as directory:
+                distant, paused = sample_with_standby(options, voters, Path(directory))
             after = sample(options, voters, "no standby")
             baseline = {figure: (before[figure] + after[figure]) / 2 for figure in FIGURES}
             cases = [(distant, baseline), (paused, baseline), (after, before)]
