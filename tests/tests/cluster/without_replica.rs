@@ -13,6 +13,7 @@ use amq_protocol::types::{AMQPValue, FieldTable};
 use serde_json::{Value, json};
 use stream_protocol::Code;
 use stream_protocol::answer::Answer;
+use stream_protocol::read::Pairs;
 use stream_protocol::request::{Call, OffsetSpec};
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::delayed::{HOUR, act, schedule, waiting};
@@ -248,6 +249,7 @@ fn stream_queries_succeed_while_their_node_loses_the_replica() {
         Wire::open(node).call(queue_declare(&name).with(|m| (m.durable, m.arguments) = (true, arguments.clone())));
         client.publisher(0, "writer", &name);
         client.publish(0, &[(7, "only")]);
+        client.store_offset("reader", &name, 0);
         (name, client)
     }));
     std::thread::scope(|scope| {
@@ -262,9 +264,16 @@ fn stream_queries_succeed_while_their_node_loses_the_replica() {
                 for (stream, client) in &mut clients {
                     queries.spawn(|| {
                         let sequence = Call::QueryPublisherSequence { reference: "writer", stream };
-                        let offset = Call::QueryOffset { reference: "reader", stream };
-                        for (call, expected) in [(sequence, Code::Ok), (offset, Code::NoOffset)].iter().cycle().take(20)
-                        {
+                        let offset = |reference| Call::QueryOffset { reference, stream };
+                        let first =
+                            Call::ResolveOffsetSpec { stream, offset: OffsetSpec::First, properties: Pairs::default() };
+                        let calls = [
+                            (sequence, Code::Ok),
+                            (offset("reader"), Code::Ok),
+                            (offset("other"), Code::NoOffset),
+                            (first, Code::Ok),
+                        ];
+                        for (call, expected) in calls.iter().cycle().take(20) {
                             let (started, code) = (Instant::now(), client.code(call));
                             let has_timed_out = code == Code::StreamNotAvailable && started.elapsed() >= QUERY_TIMEOUT;
                             assert!(code == *expected || has_timed_out, "{call:?}: {code:?}");
