@@ -32,6 +32,7 @@ pub struct Config {
     /// The unacknowledged append messages per follower and group. With [`Config::append_bytes`], it limits the bytes in flight.
     pub inflight_appends: usize,
     /// Bytes that a leader may have proposed in a group and not committed. Further proposals are refused, and publishers wait.
+    /// A larger entry is accepted when no other is in flight.
     pub uncommitted_bytes: u64,
     /// Bytes of committed entries that are emitted at once. It also bounds those that were read from disk and are not applied yet.
     pub handout_bytes: u64,

@@ -45,6 +45,16 @@ fn a_standby_refuses_a_user_whose_deletion_it_has_not_applied_yet() {
     }
 }
 
+/// A join changes each shard's configuration, as a move does.
+#[test]
+fn a_message_above_the_limit_of_uncommitted_bytes_is_confirmed_after_a_join() {
+    let mut cluster = Cluster::start();
+    join(&mut cluster, "d", STANDBY, 0);
+    eventually("the standby has caught up", || has_caught_up(&cluster));
+    publish_to_all(cluster.node(0), 1, &"x".repeat(65 << 20));
+    publish_to_all(cluster.node(0), 12, "next");
+}
+
 #[test]
 fn a_reset_does_not_count_a_standby_as_another_copy() {
     let mut cluster = Cluster::start();

@@ -29,6 +29,7 @@ mod resend;
 mod snapshots;
 mod superseded;
 mod turn;
+mod uncommitted;
 mod withdrawal;
 mod writes;
 
@@ -71,6 +72,7 @@ use guard::Verdict;
 use lease::{Lease, Stamp};
 use membership::Desired;
 use replica_log::ReplicaLog;
+use uncommitted::Uncommitted;
 use writes::Writes;
 
 /// The outputs of a turn.
@@ -119,6 +121,7 @@ pub(crate) struct Group {
     raft: RawNode<ReplicaLog>,
     writes: Writes,
     batcher: AppendBatcher,
+    uncommitted: Uncommitted,
     /// The committed entries after `emitted`, with their locations on disk.
     pending: VecDeque<(RaftEntry, Location)>,
     /// The ID of the write that stores a new configuration. Its entry is not emitted until it is on disk.
@@ -311,12 +314,16 @@ impl Group {
         if self.transferring || self.raft.raft.lead_transferee.is_some() {
             return Err(ProposeError::Transferring);
         }
+        let bytes = payload.len() as u64;
+        if !self.uncommitted.has_room(bytes, self.config.uncommitted_bytes) {
+            return Err(ProposeError::Busy);
+        }
         let mut message = Message::default();
         message.set_msg_type(MessageType::MsgPropose);
         message.from = self.me.raw();
         message.set_entries(vec![raft_entry(0, 0, EntryType::EntryNormal, payload)].into());
         let proposed = self.raft.raft.step(message);
-        self.proposed(proposed)
+        self.proposed(proposed).inspect(|proposed| self.uncommitted.add(proposed.index.0, bytes))
     }
 
     fn proposed(&mut self, proposed: raft::Result<()>) -> Result<Proposed, ProposeError> {

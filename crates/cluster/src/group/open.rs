@@ -163,6 +163,7 @@ impl Group {
             raft,
             writes,
             batcher: super::AppendBatcher::default(),
+            uncommitted: super::Uncommitted::default(),
             pending: VecDeque::new(),
             configuration_write: None,
             emitted: applied,
@@ -235,7 +236,6 @@ fn raft_config(me: MemberId, config: &Config, applied: u64) -> RaftConfig {
         max_inflight_msgs: config.inflight_appends,
         check_quorum: true,
         pre_vote: true,
-        max_uncommitted_size: config.uncommitted_bytes.max(config.append_bytes),
         max_committed_size_per_ready: config.handout_bytes,
         ..RaftConfig::default()
     }

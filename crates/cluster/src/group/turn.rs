@@ -9,7 +9,7 @@ use raft::{
 use storage::{Entry, Index, Operation, Term};
 
 use super::{
-    Group, LeaseTerm, Output,
+    Group, LeaseTerm, Output, Uncommitted,
     cache::{self, Cached},
     writes::{Done, Write},
 };
@@ -230,10 +230,13 @@ impl Group {
             out.events.push(Event::Committed { entries, up_to: Index(self.emitted) });
             let (emitted, known) = (self.emitted, self.lowest_match_index());
             self.raft.mut_store().cache.trim(emitted, known);
+            self.uncommitted.release(emitted);
         }
         let leads = self.lead_at.is_none() && self.lead_from.is_some_and(|first| first <= self.emitted);
         if leads && self.is_leader() {
             self.lead_from = None;
+            // Another leader may have replaced the proposals of an earlier term with fewer entries.
+            self.uncommitted = Uncommitted::default();
             (self.leading, self.leading_since) = (true, now);
             out.events.push(Event::Leading { term: Term(self.term()), lease: self.lease_term.clone() });
         }

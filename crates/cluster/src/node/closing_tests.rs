@@ -40,6 +40,10 @@ impl Cluster {
 
     /// The nodes have no leader until the first [`Self::run`].
     pub(super) fn with_voters(count: usize) -> Self {
+        Self::with_config(count, &Config::default())
+    }
+
+    pub(super) fn with_config(count: usize, config: &Config) -> Self {
         let open = |host| {
             let reports = Arc::new(Reports::default());
             let options = LogOptions { file_bytes: 1 << 20, reserve_bytes: 16 << 10, ..LogOptions::default() };
@@ -47,7 +51,7 @@ impl Cluster {
             let completion = Arc::clone(&reports) as Arc<dyn Completion>;
             let (log, writer, _) = Log::open(fs, "log".as_ref(), identity, options, completion).unwrap();
             let starts = [start(Some(Configuration::of_voters((0..count).map(member))))];
-            let mut node = Node::open(member(host), Config::default(), log, &starts, Duration::ZERO).unwrap();
+            let mut node = Node::open(member(host), config.clone(), log, &starts, Duration::ZERO).unwrap();
             (0..count).filter(|peer| *peer != host).for_each(|peer| node.link_up(member(peer), Duration::ZERO));
             (node, (writer, reports))
         };
@@ -124,7 +128,7 @@ impl Cluster {
     }
 
     /// Makes the first nodes the only members, within three simulated seconds.
-    fn resize(&mut self, voters: usize) {
+    pub(super) fn resize(&mut self, voters: usize) {
         let voters: Vec<_> = (0..voters).map(member).collect();
         self.nodes[0].set_members(GROUP, voters.clone(), Vec::new());
         self.run();

@@ -781,3 +781,5 @@ mod balance_tests;
 mod closing_tests;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod uncommitted_tests;
