@@ -160,7 +160,9 @@ impl GroupIndex {
             first <= last
         });
         self.available_from = self.available_from.min(from);
-        while self.points.back().is_some_and(|point| point.index >= from) {
+        // A point that only leads to compacted entries would name a file that the group does not need.
+        let has_entries = self.last > self.compacted.0;
+        while self.points.back().is_some_and(|point| point.index >= from || !has_entries) {
             self.points.pop_back();
         }
         while self.terms.back().is_some_and(|&(first, _)| first >= from) {
@@ -256,6 +258,11 @@ impl GroupIndex {
         Some((point.place, lost.map_or(until, |lost| until.min(lost))))
     }
 
+    /// The file of the last entry, unless that is compacted.
+    pub(crate) fn newest_file(&self) -> Option<FileNumber> {
+        self.points.back().map(|point| point.place.file)
+    }
+
     /// The file of the oldest entry that is not compacted.
     pub(crate) fn oldest_file(&self) -> Option<FileNumber> {
         self.points.front().map(|point| point.place.file)
@@ -306,6 +313,16 @@ mod tests {
         assert_eq!(log.find(Index(6)), Some((place(1, 9000), Index(6))));
         assert_eq!(log.find(Index(7)), None);
         assert_eq!(log.term(Index(6)), Some(Term(2)));
+    }
+
+    #[test]
+    fn a_log_whose_remaining_entries_are_replaced_needs_only_their_new_file() {
+        let mut log = GroupIndex::default();
+        (1..=3).for_each(|index| append(&mut log, index, 1, 1, 4096 + 64 * index as u32).unwrap());
+        log.compact(Index(2), Term(1));
+        append(&mut log, 3, 1, 5, 4096).unwrap();
+        assert_eq!(log.oldest_file(), Some(FileNumber(5)));
+        assert_eq!(log.find(Index(3)), Some((place(5, 4096), Index(3))));
     }
 
     #[test]

@@ -539,6 +539,10 @@ impl State {
     fn apply(&mut self, record: &Record, place: FramePlace) -> Result<(), Gap> {
         match record {
             Record::Entry(EntryRecord { group, index, .. }) => {
+                // An entry that replaces another truncates the log. The group may never compact up to its former end.
+                if self.groups.get(group).is_some_and(|log| log.compacted().0 < *index && *index <= log.last()) {
+                    self.files.values_mut().for_each(|file| file.forget_from(*group, *index));
+                }
                 let file = self.files.get_mut(&place.file).expect("frames are in files of the log");
                 file.note_entry(*group, *index);
             }
