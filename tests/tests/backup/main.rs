@@ -111,9 +111,12 @@ fn fill(node: &Node, queue: &str, numbers: std::ops::Range<usize>, bytes: usize)
 fn drain(node: &Node, queue: &str) -> Vec<Message<basic::Deliver>> {
     let mut client = Wire::open(node);
     let count = client.ready(queue);
-    client.call(consume(queue, "drain").with(|m| m.no_ack = true));
+    // A leader change can repeat deliveries with automatic acknowledgement.
+    client.call(consume(queue, "drain"));
     let messages = (0..count).map(|_| client.delivery()).collect();
     client.call(cancel("drain"));
+    client.send(basic::Ack { delivery_tag: 0, multiple: true });
+    client.close();
     messages
 }
 
