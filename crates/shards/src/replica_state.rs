@@ -282,6 +282,8 @@ impl ReplicaState {
     /// Requests a snapshot in this turn, after which the log drops all applied entries.
     pub(crate) fn request_truncation(&mut self) {
         (self.snapshots.is_due, self.snapshots.truncates_log) = (true, true);
+        // No snapshot covers the last entries of a shard without a majority.
+        self.group.rewrite_uncommitted();
     }
 
     /// Requests a snapshot between two turns.

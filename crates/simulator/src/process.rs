@@ -245,6 +245,25 @@ impl Process {
         }
     }
 
+    /// Advances the timers. Groups without a leader then release the oldest log file, as the log keeper asks them to.
+    pub(crate) fn tick(&mut self, now: Duration) {
+        let log = &self.store.log;
+        let oldest = log.most_retentive_groups().filter(|(_, file)| *file < log.end().0);
+        for group in oldest.into_iter().flat_map(|(groups, _)| groups) {
+            let view = self.node.view(group).filter(|view| view.leader.is_none());
+            let Some((view, replica)) = view.zip(self.replicas.get(&group)) else { continue };
+            self.node.rewrite_uncommitted(group, now);
+            if view.compacted < view.applied && replica.machine.applied == view.applied.0 {
+                match self.store.snapshots.store(&name(group), &[replica.machine.encode(&[])]) {
+                    Ok(_) => _ = self.node.compact(group, view.applied, now),
+                    Err(error) if error.is_full() => {}
+                    Err(_) => self.end = Some(End::Disk),
+                }
+            }
+        }
+        self.node.tick(now);
+    }
+
     /// Works off all that has come up. Returns what is to be sent.
     pub(crate) fn turn(&mut self, now: Duration) -> Outputs {
         let mut all = Outputs::default();

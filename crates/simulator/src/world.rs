@@ -227,7 +227,7 @@ impl World {
         match happening {
             Happening::Tick { host, life } => {
                 self.hosts[host].next_tick = Duration::MAX;
-                self.with(host, life, |process, now| process.node.tick(now));
+                self.with(host, life, Process::tick);
             }
             Happening::Write { host, life } => self.write(host, life),
             Happening::Arrive { from, to, link, sender, life, number, bytes } => {

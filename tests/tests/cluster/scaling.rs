@@ -13,10 +13,12 @@ use serde_json::{Value, json};
 use warrenmq_tests::cluster::{Cluster, free_address};
 use warrenmq_tests::disk::SmallDisk;
 use warrenmq_tests::http::{Http, WITH_API};
-use warrenmq_tests::methods::{ack, consume, queue_bind, queue_declare, reject, table, text};
+use warrenmq_tests::methods::{ack, consume, queue_bind, queue_declare, queue_purge, reject, table, text};
 use warrenmq_tests::node::binary;
 use warrenmq_tests::power::{Failure, environment, shim, skipped};
 use warrenmq_tests::{Node, Setup, Starting, Wire, With, eventually, eventually_within};
+
+use crate::catch_up_and_repair::files;
 
 /// Twelve shards keep the tests short.
 const FACTOR_3: &str = "cluster.replication_factor = 3\ncluster.shards = 12\n";
@@ -420,6 +422,54 @@ impl Outage {
     fn node(&self) -> &Node {
         self.cluster.node(self.observer)
     }
+}
+
+#[test]
+fn uncommitted_entries_of_a_lost_shard_keep_no_log_files_and_are_committed_later() {
+    let mut cluster =
+        start(5, &format!("{FACTOR_3}{WITH_API}message_log.file_size = 1MiB\nmessage_log.budget = 2MiB\n"));
+    await_placement(cluster.node(0), "abcde", 3);
+    publish_to_all(cluster.node(0), QUEUES, "first");
+    let http = Http::of(cluster.node(0));
+    let describe = |queue: usize| http.get(&format!("/api/queues/%2F/q{queue}"));
+    let members = |queue| Vec::from_iter(names(&describe(queue)["members"]).into_iter().map(number_of));
+    let mut outages = (0..QUEUES).flat_map(|lost| (0..QUEUES).map(move |working| (lost, working)));
+    let outage = outages.find_map(|(lost, working)| {
+        let (survivor, mut killed, others) = (leader_of(&describe(lost))?, members(lost), members(working));
+        killed.retain(|node| *node != survivor);
+        let keeps_majority = others.contains(&survivor) && !killed.iter().all(|node| others.contains(node));
+        keeps_majority.then(|| (format!("q{lost}"), format!("q{working}"), survivor, killed))
+    });
+    let (lost, working, survivor, killed) = outage.expect("the shards have different replicas");
+
+    // The leader does not notice frozen followers at once, so it appends entries that it cannot commit.
+    let mut publisher = Wire::open(cluster.node(survivor));
+    publisher.call(confirm::Select::default());
+    publisher.publish("", &lost, "confirmed").all_confirmed(1..=1);
+    killed.iter().for_each(|node| cluster.node(*node).signal(Signal::STOP));
+    publisher.publish("", &lost, "uncommitted").comes_within(Duration::from_secs(1));
+    killed.iter().for_each(|node| cluster.kill(*node));
+    // After the restart, the entries are only on disk.
+    for _ in 0..2 {
+        let mut client = Wire::open(cluster.node(survivor));
+        client.call(confirm::Select::default());
+        for number in 1..=20 {
+            client.publish("", &working, vec![0; 500_000]).all_confirmed(number..=number);
+        }
+        client.call(queue_purge(&working));
+        let log = cluster.node(survivor).data_dir().join("log");
+        // The metadata keeps its entries for the disconnected nodes for up to 20 s.
+        eventually_within(Duration::from_secs(90), "most of the ten new log files are deleted", || {
+            files(&log, ".log").len() <= 4
+        });
+        cluster.kill(survivor);
+        cluster.start_one(survivor);
+    }
+
+    // The survivor wins the election if its log is longer. On a busy machine it can have lost its leadership before the last publish.
+    cluster.start_one(killed[0]);
+    let bodies = drain(cluster.node(survivor), &lost);
+    assert!(bodies == ["first", "confirmed", "uncommitted"] || bodies == ["first", "confirmed"], "{bodies:?}");
 }
 
 #[test]

@@ -26,6 +26,7 @@ mod position;
 mod replay_tests;
 mod replica_log;
 mod resend;
+mod rewrite;
 mod snapshots;
 mod superseded;
 mod turn;
@@ -122,6 +123,7 @@ pub(crate) struct Group {
     writes: Writes,
     batcher: AppendBatcher,
     uncommitted: Uncommitted,
+    rewrite: rewrite::Rewrite,
     /// The committed entries after `emitted`, with their locations on disk.
     pending: VecDeque<(RaftEntry, Location)>,
     /// The ID of the write that stores a new configuration. Its entry is not emitted until it is on disk.

@@ -164,6 +164,7 @@ impl Group {
             writes,
             batcher: super::AppendBatcher::default(),
             uncommitted: super::Uncommitted::default(),
+            rewrite: super::rewrite::Rewrite::default(),
             pending: VecDeque::new(),
             configuration_write: None,
             emitted: applied,

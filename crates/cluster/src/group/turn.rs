@@ -24,7 +24,8 @@ impl Group {
         while !self.failed {
             let done = self.writes.take_empty();
             self.finish(done, out);
-            let has_progressed = (self.raft.has_ready() && self.take_ready(now, out)) || self.emit_committed(now, out);
+            let may_take_ready = self.rewrite.write.is_none() && self.raft.has_ready();
+            let has_progressed = (may_take_ready && self.take_ready(now, out)) || self.emit_committed(now, out);
             if let Some(error) = self.raft.mut_store().take_failed() {
                 self.fail(Fault::Disk(error), out);
             }
@@ -115,7 +116,7 @@ impl Group {
         true
     }
 
-    fn append(&mut self, entry: &RaftEntry, write: &mut Write) {
+    pub(super) fn append(&mut self, entry: &RaftEntry, write: &mut Write) {
         let (term, kind, payload) = (entry.term, entry.get_entry_type(), cache::payload(entry));
         let cached = Cached { term, kind, payload: payload.clone(), write: self.writes.next_id(), location: None };
         self.raft.mut_store().append(entry.index, cached);
@@ -302,6 +303,7 @@ impl Group {
             if self.configuration_write.is_some_and(|configuration_write| done.id >= configuration_write) {
                 self.configuration_write = None;
             }
+            self.rewrite.write.take_if(|rewrite| done.id >= *rewrite);
             // If a later write has replaced these entries, only its completion is reported. Raft would otherwise take
             // the new entries for durable.
             let last = done.placed.last().and_then(|(index, _)| store.cache.get(*index));

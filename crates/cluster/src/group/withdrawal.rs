@@ -14,7 +14,7 @@ use crate::{error::ClusterError, member::MemberId};
 use storage::{Admission, Index};
 
 /// A sole member keeps fewer refused bytes than this, because they fit into the log's reserve.
-const MIN_DISCARDED_BYTES: usize = 64 * 1024;
+pub(super) const MIN_DISCARDED_BYTES: usize = 64 * 1024;
 /// How long a follower retries a refused write. This limits how often its leader sends the same entries.
 const FOLLOWER_RETRY_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long an entry stays uncommitted before its leader steps down because of full logs. Compaction can make room meanwhile.
@@ -69,6 +69,7 @@ impl Group {
         log.resume(self.id);
         reopened.writes = Writes::after(&self.writes);
         (reopened.desired, reopened.counts) = (self.desired.take(), self.counts);
+        reopened.rewrite = self.rewrite.after_refusal(now);
         if is_stalled_follower {
             // The process has not restarted, so its lease promise and its startup checks still apply.
             reopened.promised_until = self.promised_until;

@@ -710,6 +710,11 @@ impl Node {
         self.with_group(group, |group, _| group.compact(index, now)).unwrap_or_default()
     }
 
+    /// Writes a group's uncommitted entries again if nothing else of the group keeps old log files. Returns whether it has started to.
+    pub fn rewrite_uncommitted(&mut self, group: GroupId, now: Duration) -> bool {
+        self.with_group(group, |group, _| group.rewrite_uncommitted(now)).unwrap_or(false)
+    }
+
     /// Sets the desired voters and learners. The leader applies them step by step, so all nodes must set the same.
     pub fn set_members(&mut self, group: GroupId, voters: Vec<MemberId>, learners: Vec<MemberId>) {
         self.with_group(group, |group, _| group.set_desired(voters, learners));

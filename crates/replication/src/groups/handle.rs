@@ -80,6 +80,11 @@ impl GroupHandle {
         self.groups.with_node(|node, now| node.compact(self.id, up_to, now));
     }
 
+    /// Lets the log delete old files that only this group's uncommitted entries keep.
+    pub fn rewrite_uncommitted(&self) {
+        self.groups.with_node(|node, now| node.rewrite_uncommitted(self.id, now));
+    }
+
     /// Answers [`cluster::Event::Superseded`].
     pub fn superseded_saved(&self, is_saved: bool) {
         self.groups.with_node(|node, _| node.superseded_saved(self.id, is_saved));

@@ -166,6 +166,11 @@ impl Log {
         Some((needs_it.map(|(&group, _)| group).collect(), file))
     }
 
+    /// The file of a group's last entry, unless that is compacted.
+    pub fn newest_file_of(&self, group: GroupId) -> Option<FileNumber> {
+        self.shared.state.read().groups.get(&group)?.newest_file()
+    }
+
     /// Whether the space of a leaving file is needed to copy the next one. If the file were recycled, new messages would take it, and
     /// the dead files behind a long backlog could never leave a full disk.
     fn needs_space_to_copy(&self, capacity: u32) -> bool {
