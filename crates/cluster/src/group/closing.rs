@@ -72,10 +72,16 @@ impl Group {
     /// `None` if the confirmation may be out of date.
     pub(crate) fn tombstone(&self, mark: AckMark, Removal { term, index }: Removal) -> Option<Tombstone> {
         let is_valid = [term.0, index.0].iter().all(|number| (1..=super::MAX_NUMBER).contains(number));
-        let is_later = self.is_of_own_epoch(term.0) && term.0 >= self.term() && index.0 >= self.configured_at();
+        // A member that has missed its removal can campaign into a term that the group never reaches. Without an entry of a later
+        // leader it has helped that leader commit nothing, because a leader commits only by counting its own entries.
+        let raft = &self.raft.raft;
+        let has_only_voted = raft.leader_id == raft::INVALID_ID && raft.raft_log.last_term() <= term.0;
+        let is_later = self.is_of_own_epoch(term.0)
+            && (term.0 >= self.term() || has_only_voted)
+            && index.0 >= self.configured_at();
         let is_current = self.ack_mark() == Some(mark) && is_later;
-        let vote = if term.0 == self.term() { self.raft.raft.vote } else { raft::INVALID_ID };
-        let state = HardState { term: term.0, vote, configured_at: index.0, ..HardState::default() };
+        let vote = if term.0 <= self.term() { raft.vote } else { raft::INVALID_ID };
+        let state = HardState { term: term.0.max(self.term()), vote, configured_at: index.0, ..HardState::default() };
         (is_valid && is_current).then_some(Tombstone { group: self.id, state })
     }
 

@@ -164,6 +164,33 @@ fn a_confirmation_is_void_after_the_node_is_added_again() {
 }
 
 #[test]
+fn a_removed_member_with_a_later_term_closes_and_can_be_added_again() {
+    let mut cluster = Cluster::new();
+    let (_, removal) = cluster.remove();
+    let mut request = Message::default();
+    request.set_msg_type(MessageType::MsgRequestVote);
+    (request.from, request.to, request.term) = (member(1).raw(), member(2).raw(), removal.term.0 + 100);
+    (request.index, request.log_term) = (removal.index.0, removal.term.0);
+    cluster.run();
+    let now = cluster.now;
+    cluster.nodes[2].with_group(GROUP, |group, out| group.receive(request, now, out));
+    cluster.run();
+    let term = cluster.nodes[2].view(GROUP).unwrap().term;
+    assert!(term > cluster.nodes[0].view(GROUP).unwrap().term);
+
+    let mark = cluster.nodes[2].ack_mark(GROUP).unwrap();
+    let tombstone = cluster.nodes[2].close_group(GROUP, mark, removal).unwrap();
+    cluster.nodes[2].log.submit(tombstone.submission());
+    cluster.sync(2);
+    cluster.nodes[2].open_group(&start(None), cluster.now).unwrap();
+    assert_eq!(cluster.nodes[2].view(GROUP).unwrap().term, term);
+    let voters = Vec::from_iter((0..3).map(member));
+    cluster.nodes.iter_mut().for_each(|node| node.set_members(GROUP, voters.clone(), Vec::new()));
+    cluster.run_for(20);
+    assert_eq!(cluster.nodes[2].view(GROUP).unwrap().configuration.voters, voters);
+}
+
+#[test]
 fn a_tombstone_keeps_its_term_and_does_not_vote() {
     let mut cluster = Cluster::new();
     let removal = cluster.close_and_reopen();
