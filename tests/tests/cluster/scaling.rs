@@ -425,7 +425,7 @@ impl Outage {
 }
 
 #[test]
-fn uncommitted_entries_of_a_lost_shard_leave_their_first_log_file_and_are_committed_later() {
+fn uncommitted_entries_of_a_lost_shard_keep_no_log_files_and_are_committed_later() {
     let mut cluster =
         start(5, &format!("{FACTOR_3}{WITH_API}message_log.file_size = 1MiB\nmessage_log.budget = 2MiB\n"));
     await_placement(cluster.node(0), "abcde", 3);
@@ -449,18 +449,22 @@ fn uncommitted_entries_of_a_lost_shard_leave_their_first_log_file_and_are_commit
     killed.iter().for_each(|node| cluster.node(*node).signal(Signal::STOP));
     publisher.publish("", &lost, "uncommitted").comes_within(Duration::from_secs(1));
     killed.iter().for_each(|node| cluster.kill(*node));
-    let log = cluster.node(survivor).data_dir().join("log");
-    let oldest = files(&log, ".log").remove(0);
-    let mut client = Wire::open(cluster.node(survivor));
-    client.call(confirm::Select::default());
-    for number in 1..=20 {
-        client.publish("", &working, vec![0; 500_000]).all_confirmed(number..=number);
+    // After the restart, the entries are only on disk.
+    for _ in 0..2 {
+        let mut client = Wire::open(cluster.node(survivor));
+        client.call(confirm::Select::default());
+        for number in 1..=20 {
+            client.publish("", &working, vec![0; 500_000]).all_confirmed(number..=number);
+        }
+        client.call(queue_purge(&working));
+        let log = cluster.node(survivor).data_dir().join("log");
+        // The metadata keeps its entries for the disconnected nodes for up to 20 s.
+        eventually_within(Duration::from_secs(90), "most of the ten new log files are deleted", || {
+            files(&log, ".log").len() <= 4
+        });
+        cluster.kill(survivor);
+        cluster.start_one(survivor);
     }
-    client.call(queue_purge(&working));
-    // The metadata keeps its entries for the disconnected nodes for up to 20 s.
-    eventually_within(Duration::from_secs(90), "the entry's first file is deleted", || !oldest.exists());
-    cluster.kill(survivor);
-    cluster.start_one(survivor);
 
     // The survivor wins the election if its log is longer. On a busy machine it can have lost its leadership before the last publish.
     cluster.start_one(killed[0]);

@@ -535,12 +535,29 @@ impl State {
         file.note_frame(place.offset, length, self.chunk_bytes);
     }
 
+    fn has_entry(&self, group: GroupId, index: Index) -> bool {
+        self.groups.get(&group).is_some_and(|log| log.compacted().0 < index && index <= log.last())
+    }
+
+    /// Whether a file can become obsolete when this record is applied.
+    fn may_free_file(&self, record: &Record) -> bool {
+        match record {
+            Record::Entry(entry) => self.has_entry(entry.group, entry.index),
+            Record::Truncate { .. }
+            | Record::Compact { .. }
+            | Record::SnapshotMark { .. }
+            | Record::Forget { .. }
+            | Record::OldestFile(_) => true,
+            Record::HardState { .. } | Record::GroupState(_) | Record::Sealed { .. } => false,
+        }
+    }
+
     /// Takes over a durable record.
     fn apply(&mut self, record: &Record, place: FramePlace) -> Result<(), Gap> {
         match record {
             Record::Entry(EntryRecord { group, index, .. }) => {
                 // An entry that replaces another truncates the log. The group may never compact up to its former end.
-                if self.groups.get(group).is_some_and(|log| log.compacted().0 < *index && *index <= log.last()) {
+                if self.has_entry(*group, *index) {
                     self.files.values_mut().for_each(|file| file.forget_from(*group, *index));
                 }
                 let file = self.files.get_mut(&place.file).expect("frames are in files of the log");

@@ -168,12 +168,6 @@ impl Record {
         }
     }
 
-    /// Whether a file may become superfluous by it.
-    pub(crate) fn frees_space(&self) -> bool {
-        use Record::{Compact, Forget, OldestFile, SnapshotMark};
-        matches!(self, Compact { .. } | SnapshotMark { .. } | Forget { .. } | OldestFile(_))
-    }
-
     fn decode(input: &mut Input<'_>) -> Result<Record, BadRecord> {
         Ok(match input.u8()? {
             1 => Record::Entry(EntryRecord {

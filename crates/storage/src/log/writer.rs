@@ -394,7 +394,7 @@ impl Writer {
             let place = FramePlace { file: self.file.number, offset: frame.offset };
             state.note_frame(place, frame.length);
             for record in &frame.records {
-                look |= record.frees_space();
+                look |= state.may_free_file(record);
                 state.apply(record, place).expect("the order was checked before writing");
             }
         }
