@@ -244,6 +244,11 @@ impl Cluster {
         &self.setups[number]
     }
 
+    /// The setup of a node's next start.
+    pub fn setup_mut(&mut self, number: usize) -> &mut Setup {
+        &mut self.setups[number]
+    }
+
     /// Adds a line to the configuration of a node's next starts. It overrides an earlier line with the same key.
     pub fn configure(&mut self, number: usize, line: &str) {
         let config = self.setups[number].config.get_or_insert_default();

@@ -4,10 +4,10 @@
 
 use std::time::Duration;
 
-use cluster::placement::Recovery;
+use cluster::placement::{Recovery, ShardRecord};
 use cluster::{Configuration, MAX_EPOCH, MemberId, epoch_of};
 use durable::shard_group;
-use node::placement::request_recovery;
+use node::placement::{StoredPlacement, request_recovery};
 use replication::{FeatureLevel, PeerRequest, request_directly};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -79,8 +79,11 @@ impl Admin {
         if self.node.membership().is_removed() {
             return Err(refused("this node was removed from the cluster. Run the command on a member".to_owned()));
         }
-        let epoch = self.node.membership().epoch(shard) + 1;
-        let survivor = self.most_advanced_replica(shard).await.map_err(refused)?;
+        // The record precedes the responses of the nodes. If another recovery begins in between, this request has no effect.
+        let current =
+            StoredPlacement::read(self.node.directory()).shards.remove(&shard_group(shard)).unwrap_or_default();
+        let epoch = current.epoch + 1;
+        let survivor = self.most_advanced_replica(shard, &current).await.map_err(refused)?;
         let loss = self.describe_loss(shard, survivor.as_ref());
         if !accepts_loss || epoch > MAX_EPOCH {
             return Err(refused(format!(
@@ -90,9 +93,14 @@ impl Admin {
         let founder = survivor.map_or(self.node.peers().me(), |(member, _)| member);
         let record = self.audit("shard.recover", "", &shard.to_string()).with("founder", self.name_of(founder));
         self.invalidate_restore_progress(shard).await?;
-        self.change_placement(request_recovery(shard, Some(Recovery { epoch, founder }))).await?;
-        record.succeeded();
+        let recovery = Recovery { epoch, founder };
+        self.change_placement(request_recovery(shard, Some(recovery))).await?;
         let deadline = Instant::now() + LEADER_TIMEOUT;
+        if let Some(reason) = self.await_rejection(shard, recovery, deadline).await {
+            record.discard();
+            return Err(refused(reason));
+        }
+        record.succeeded();
         while self.node.shards().table().announcement(shard).is_none_or(|it| epoch_of(it.status.term) < epoch) {
             if Instant::now() >= deadline {
                 return Err(AdminError::Unavailable(format!(
@@ -106,9 +114,32 @@ impl Admin {
         Ok(format!("Shard {shard} is available again. {loss}"))
     }
 
+    /// Waits until the metadata leader has handled a stored request. Returns the reason if the request had no effect.
+    async fn await_rejection(&self, shard: ShardId, recovery: Recovery, deadline: Instant) -> Option<String> {
+        let group = shard_group(shard);
+        while Instant::now() < deadline {
+            let stored = StoredPlacement::read(self.node.directory());
+            if let Some(record) = stored.shards.get(&group).filter(|it| it.epoch >= recovery.epoch) {
+                let other = record.founders.iter().find(|founder| **founder != recovery.founder)?;
+                return Some(format!("a concurrent command has begun its recovery on node {}", self.name_of(*other)));
+            }
+            if !stored.recoveries.contains_key(&group) {
+                return Some(
+                    "its nodes have changed meanwhile. Repeat the command if `problems` still lists it".to_owned(),
+                );
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        None
+    }
+
     /// Asks all running nodes. Fails if one of them does not respond, because it may have the best replica, or if the shard
     /// can still have a leader.
-    async fn most_advanced_replica(&mut self, shard: ShardId) -> Result<Option<(MemberId, ReplicaEnd)>, String> {
+    async fn most_advanced_replica(
+        &mut self,
+        shard: ShardId,
+        record: &ShardRecord,
+    ) -> Result<Option<(MemberId, ReplicaEnd)>, String> {
         let me = self.node.peers().me();
         let others = self.node.membership().nodes().into_iter().filter(|node| node.member != me);
         let (running, unreachable): (Vec<_>, Vec<_>) = others.partition(|node| node.is_running);
@@ -158,7 +189,18 @@ impl Admin {
         // A standby is usually far from the clients, so it is chosen only if it has more.
         let rank =
             |(member, end): &(MemberId, ReplicaEnd)| (end.term, end.index, !self.node.peers().is_standby(*member));
-        let ends: Vec<_> = responses.into_iter().filter_map(end).collect();
+        let ends: Vec<(MemberId, ReplicaEnd)> = responses.into_iter().filter_map(end).collect();
+        let is_running = |node: &&MemberId| **node == me || running.iter().any(|(member, _)| member == *node);
+        // A founder that is about to lead would confirm messages, and a second recovery would discard them.
+        let has_entered_epoch = |node: &MemberId| {
+            ends.iter().any(|(member, end)| member == node && epoch_of(Term(end.term)) >= record.epoch)
+        };
+        if let Some(founder) = record.founders.iter().filter(is_running).find(|it| !has_entered_epoch(it)) {
+            return Err(format!(
+                "node {} is about to lead it. Wait for that. If its log shows that it cannot, stop that node and repeat this command",
+                self.name_of(*founder)
+            ));
+        }
         let best = ends.iter().max_by_key(|it| rank(it));
         // An older replica can have a configuration whose members have left the group.
         let has_majority = best.is_some_and(|(_, end)| {
@@ -171,7 +213,6 @@ impl Admin {
         });
         // Copies from before a move elect no leader while most of the recorded replicas are down.
         let may_elect = self.node.membership().shard_map().partial_record(shard).is_none_or(|record| {
-            let is_running = |node: &&MemberId| **node == me || running.iter().any(|(member, _)| member == *node);
             let is_current = |(_, end): &(MemberId, ReplicaEnd)| {
                 let is_listed = |voter: &u64| record.replicas.iter().chain(&record.next).any(|it| it.raw() == *voter);
                 let mut settled = record.replicas.iter().filter(|node| record.next.contains(node));

@@ -43,6 +43,7 @@ mod recovery;
 mod relaxed_validation;
 mod removed_voters;
 mod scaling;
+mod shard_recovery;
 mod shared_prefetch;
 mod shovels_of_clusters;
 mod stale_decisions;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io::Read as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -21,11 +21,11 @@ use warrenmq_tests::{Node, Setup, Starting, Wire, With, eventually, eventually_w
 use crate::catch_up_and_repair::files;
 
 /// Twelve shards keep the tests short.
-const FACTOR_3: &str = "cluster.replication_factor = 3\ncluster.shards = 12\n";
+pub(crate) const FACTOR_3: &str = "cluster.replication_factor = 3\ncluster.shards = 12\n";
 const WITH_METRICS: &str = "prometheus.tcp.ip = 127.0.0.1\nprometheus.tcp.port = 0\n";
-const QUEUES: usize = 12;
+pub(crate) const QUEUES: usize = 12;
 
-fn start(nodes: usize, config: &str) -> Cluster {
+pub(crate) fn start(nodes: usize, config: &str) -> Cluster {
     Cluster::start_many(&vec![config.to_owned(); nodes], |_| ())
 }
 
@@ -593,19 +593,22 @@ fn a_listing_completes_if_a_shard_loses_its_majority_meanwhile() {
 const FROZEN_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A node's syncs hang while this file exists.
-fn freeze_file(setup: &Setup) -> PathBuf {
+pub(crate) fn freeze_file(setup: &Setup) -> PathBuf {
     setup.data_dir.as_ref().expect("it is set").with_extension("frozen")
+}
+
+/// Gives a node's disk a [`freeze_file`].
+pub(crate) fn make_freezable(setup: &mut Setup, shim: &Path) {
+    let failure = Failure { after: 0, seed: 1, some: false, delay_us: 0, lies: false };
+    let (data, file) = (setup.data_dir.as_ref().expect("it is set"), freeze_file(setup));
+    setup.environment = environment(shim, data, &data.with_extension("attic"), &failure);
+    setup.environment.push(("PF_HANG_SYNC".into(), file.into()));
 }
 
 /// Starts five nodes whose disks have a [`freeze_file`], with one queue per shard.
 fn start_with_freezable_disks() -> Option<Cluster> {
     let shim = shim()?;
-    let cluster = Cluster::start_many(&vec![format!("{FACTOR_3}{WITH_API}"); 5], |setup| {
-        let failure = Failure { after: 0, seed: 1, some: false, delay_us: 0, lies: false };
-        let (data, file) = (setup.data_dir.as_ref().expect("it is set"), freeze_file(setup));
-        setup.environment = environment(shim, data, &data.with_extension("attic"), &failure);
-        setup.environment.push(("PF_HANG_SYNC".into(), file.into()));
-    });
+    let cluster = Cluster::start_many(&vec![format!("{FACTOR_3}{WITH_API}"); 5], |setup| make_freezable(setup, shim));
     await_placement(cluster.node(0), "abcde", 3);
     publish_to_all(cluster.node(0), QUEUES, "first");
     Some(cluster)

@@ -43,6 +43,17 @@ pub struct Recovery {
     pub founder: MemberId,
 }
 
+impl Recovery {
+    /// Whether nodes have returned since the command chose the founder. They can have confirmed messages that the founder lacks.
+    #[must_use]
+    pub fn is_obsolete(&self, record: &ShardRecord, report: &ShardReport, connected: &[MemberId]) -> bool {
+        // A node remembers a failed leader for a while.
+        let is_led = report.epoch == Some(record.epoch) && report.configuration.quorum(|it| connected.contains(&it));
+        let is_other_founder = |node: &MemberId| *node != self.founder && connected.contains(node);
+        is_led || record.epoch > 0 && record.founders.iter().any(is_other_founder)
+    }
+}
+
 /// The inputs of one planning step.
 #[derive(Debug)]
 pub struct Planner<'a> {

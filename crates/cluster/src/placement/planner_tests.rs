@@ -383,6 +383,23 @@ fn only_the_first_of_two_recoveries_takes_effect() {
 }
 
 #[test]
+fn a_recovery_is_obsolete_while_another_node_can_confirm_messages() {
+    let nodes = |ids: &[u64]| Vec::from_iter(ids.iter().copied().map(member));
+    let configuration = Configuration::of_voters(nodes(&[1, 2, 3]));
+    let (led, unled) =
+        (ShardReport { epoch: Some(0), configuration, ..ShardReport::default() }, ShardReport::default());
+    let (first, record) = (Recovery { epoch: 1, founder: member(3) }, ShardRecord::default());
+    assert!(first.is_obsolete(&record, &led, &nodes(&[2, 3])));
+    assert!(!first.is_obsolete(&record, &led, &nodes(&[3, 4])), "the report of the leader is outdated");
+    assert!(!first.is_obsolete(&record, &unled, &nodes(&[1, 2, 3])), "restored replicas can fail to elect a leader");
+
+    let second = Recovery { epoch: 2, founder: member(4) };
+    let record = ShardRecord { epoch: 1, founders: nodes(&[3]), ..record };
+    assert!(second.is_obsolete(&record, &unled, &nodes(&[3, 4])));
+    assert!(!second.is_obsolete(&record, &unled, &nodes(&[4])), "the first founder has failed");
+}
+
+#[test]
 fn a_recovery_does_not_wait_for_a_shard_with_unknown_members() {
     let mut model = Model::new(5, 3, 5);
     model.reports.insert(GroupId(2), ShardReport::default());

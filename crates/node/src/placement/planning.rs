@@ -49,9 +49,15 @@ pub(crate) fn changes(
     // A node with a frozen disk stays eligible, so that it keeps its replicas. It cannot take part in a move.
     let frozen = peers.frozen_nodes();
     let connected: Vec<MemberId> = connected.iter().copied().filter(|node| !frozen.contains(node)).collect();
-    // A request can outlast its founder's membership, for example after a failover to a standby.
+    let reports: BTreeMap<_, _> =
+        shards.table().shard_ids().map(|shard| (shard_group(shard), report(shards, shard))).collect();
     let mut recoveries = stored.recoveries.clone();
-    recoveries.retain(|_, recovery| peers.members().contains(&recovery.founder));
+    recoveries.retain(|group, recovery| {
+        let record = stored.shards.get(group).cloned().unwrap_or_default();
+        // A request can outlast its founder's membership, for example after a failover to a standby.
+        peers.members().contains(&recovery.founder)
+            && reports.get(group).is_some_and(|report| !recovery.is_obsolete(&record, report, &connected))
+    });
     let mut planner = Planner {
         room: &peers.room_for_moves(disk_free_limit),
         rules: map.rules(),
@@ -63,7 +69,7 @@ pub(crate) fn changes(
         connected: &connected,
         unresponsive: &peers.unresponsive_nodes(),
         lost: &shards.membership().lost_members(),
-        reports: &shards.table().shard_ids().map(|shard| (shard_group(shard), report(shards, shard))).collect(),
+        reports: &reports,
         recoveries: &recoveries,
         is_plan_outdated: stored.is_replan_requested,
     };

@@ -52,7 +52,7 @@ pub struct StoredPlacement {
     /// The members with [`NodeFlag::Shrunk`].
     pub shrunk: BTreeSet<MemberId>,
     /// The requests of `recover_shard` that the metadata leader has not handled yet.
-    pub(crate) recoveries: BTreeMap<GroupId, Recovery>,
+    pub recoveries: BTreeMap<GroupId, Recovery>,
     /// The inputs from which the current targets were chosen.
     pub(crate) plan: Value,
     /// `rebalance` has asked for new targets.

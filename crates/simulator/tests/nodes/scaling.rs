@@ -301,6 +301,19 @@ fn a_recovery_is_dropped_if_its_founder_is_not_a_member() {
     scenario.fill(observer, queue, 50);
 }
 
+#[test]
+fn a_late_recovery_is_dropped_if_the_shard_has_a_majority_again() {
+    let (mut scenario, queue, shard, observer) = Scenario::with_partial_replication(0);
+    scenario.fill(observer, queue, 50);
+    // The command found no replica, and chose its own node.
+    let founder = scenario.world.member(observer).expect("it is running");
+    scenario.world.change_placement(observer, request_recovery(shard, Some(Recovery { epoch: 1, founder })));
+    scenario.pass(STABLE_MS);
+    let observer_epoch = scenario.world.process(observer).map(|it| it.node.membership().epoch(shard));
+    assert_eq!(observer_epoch, Some(0));
+    scenario.restart_and_expect_all(queue, 50);
+}
+
 /// The nodes that join receive no shard before the first plan. In some seeds, one of them is the preferred leader of the metadata.
 #[test]
 fn a_metadata_leader_without_replicas_makes_the_first_plan() {
