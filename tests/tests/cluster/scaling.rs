@@ -1441,6 +1441,23 @@ fn a_leader_without_the_metadata_majority_keeps_the_consumers_of_other_nodes() {
 }
 
 #[test]
+fn a_command_that_stop_app_interrupts_says_that_it_may_have_taken_effect() {
+    let cluster = start(4, &format!("{FACTOR_3}catch_up.max_rate = 100KiB\n"));
+    await_placement(cluster.node(0), "abcd", 3);
+    // The moves take minutes at this rate.
+    let body = "x".repeat(100_000);
+    (0..30).for_each(|_| publish_to_all(cluster.node(0), QUEUES, &body));
+    let (code, error) = std::thread::scope(|scope| {
+        let shrink = scope.spawn(|| cluster.node(0).ctl_fails(&["shrink", "d"]));
+        let has_begun = || shards(cluster.node(1)).iter().all(|shard| names(&shard["target"]) == ["a", "b", "c"]);
+        eventually("the moves have begun", has_begun);
+        cluster.node(0).ctl_ok(&["stop_app"]);
+        shrink.join().expect("the command fails")
+    });
+    assert!(code == 69 && error.contains("may have taken effect"), "{code}: {error}");
+}
+
+#[test]
 fn concurrent_resets_keep_the_majority_of_a_shard_that_moves_slowly() {
     let cluster = start(5, &format!("{FACTOR_3}catch_up.max_rate = 100KiB\n"));
     let leaving = majority_of(&await_placement(cluster.node(0), "abcde", 3)[0]);

@@ -12,7 +12,7 @@ use super::elsewhere::pass_on;
 use super::names::Typed;
 use super::server::end_process;
 use super::tools::Tool;
-use super::waiting::{self, not_running, process};
+use super::waiting::{self, interrupted, process};
 use crate::phase::Phase;
 use crate::supervisor::{Done, Refused, Supervisor};
 
@@ -159,10 +159,10 @@ pub(super) async fn answer(
                 let withdraw_requests = admin.on_disconnect();
                 let mut answered = runtime.spawn(async move { answers::answer(&app, admin, &request).await });
                 tokio::select! {
-                    answered = &mut answered => return answered.unwrap_or_else(|_| Err(not_running())),
+                    answered = &mut answered => return answered.unwrap_or_else(|_| Err(interrupted())),
                     () = disconnected => withdraw_requests(),
                 }
-                answered.await.unwrap_or_else(|_| Err(not_running()))
+                answered.await.unwrap_or_else(|_| Err(interrupted()))
             }
             phase => {
                 if matches!(request.command.as_str(), "eval" | "eval_file") {
@@ -177,7 +177,7 @@ pub(super) async fn answer(
                 // Signals are heard on this thread.
                 let answered =
                     tokio::task::spawn_blocking(move || waiting::answer(supervisor.config(), &phase, &request));
-                answered.await.unwrap_or_else(|_| Err(not_running()))
+                answered.await.unwrap_or_else(|_| Err(interrupted()))
             }
         },
     }

@@ -20,6 +20,12 @@ pub(super) fn not_running() -> Refusal {
     Refusal { kind: "state", text: text.to_owned() }
 }
 
+/// The broker has stopped while it ran a command.
+pub(super) fn interrupted() -> Refusal {
+    let text = "the broker was stopped while this command was running; the command may have taken effect";
+    Refusal { kind: "unavailable", text: text.to_owned() }
+}
+
 /// Answers a request. May wait for the disk.
 ///
 /// # Errors
