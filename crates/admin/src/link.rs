@@ -196,7 +196,7 @@ impl Link {
         }
         let number = self.shards.entry(shard).or_default();
         *number += 1;
-        let batch = Batch { connection, number: *number, urgent: false, ops, buffers: Vec::new() };
+        let batch = Batch { connection, number: *number, ops, buffers: Vec::new(), ..Batch::default() };
         self.node.shards().mailbox(shard).send(ShardInput::Client(ClientInput::Batch(batch)));
     }
 

@@ -69,6 +69,8 @@ impl FeatureLevel {
     pub const CONDITIONAL_CHANGES: Self = Self(21);
     /// The node applies the queue argument `x-ignore-message-ttl`.
     pub const IGNORED_TTL: Self = Self(21);
+    /// [`queue::Batch::logs_rejections`].
+    pub const LOGGED_REJECTIONS: Self = Self(22);
     /// The level of this build.
-    pub const CURRENT: Self = Self::FULL_WINDOWS;
+    pub const CURRENT: Self = Self::LOGGED_REJECTIONS;
 }

@@ -205,11 +205,28 @@ impl Machine {
         let is_retry = self.returns.leaving(sequence).is_some();
         if self.settings.durable && !is_retry {
             self.returns.note_leaving(sequence, reason);
-            match self.journal.leaving.last_mut() {
-                Some((last, sequences)) if *last == reason => sequences.push(sequence),
-                _ => self.journal.leaving.push((reason, Intervals::one(sequence))),
-            }
+            self.log_leaving(sequence, reason);
         }
+        self.push_letter(sequence, reason, is_retry);
+    }
+
+    /// Makes a rejected message a letter. The replicated state changes only when that is committed. Otherwise the next leader confirms
+    /// the message, and this replica must then keep it.
+    pub(crate) fn add_refused_letter(&mut self, sequence: Sequence) {
+        if self.settings.durable {
+            self.log_leaving(sequence, Reason::MaxLen);
+        }
+        self.push_letter(sequence, Reason::MaxLen, false);
+    }
+
+    fn log_leaving(&mut self, sequence: Sequence, reason: Reason) {
+        match self.journal.leaving.last_mut() {
+            Some((last, sequences)) if *last == reason => sequences.push(sequence),
+            _ => self.journal.leaving.push((reason, Intervals::one(sequence))),
+        }
+    }
+
+    fn push_letter(&mut self, sequence: Sequence, reason: Reason, is_retry: bool) {
         let slot = self.slot_mut(sequence);
         slot.state = State::Leaving;
         let body_bytes = u64::from(slot.body_bytes);

@@ -311,6 +311,6 @@ impl Machine {
         }
         self.slots.insert(sequence.0, Slot::new(stamp, crate::machine::body_bytes(&message)));
         self.cache(sequence, message, now);
-        self.dispose(sequence, Reason::MaxLen);
+        self.add_refused_letter(sequence);
     }
 }

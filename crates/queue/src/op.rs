@@ -276,6 +276,8 @@ pub struct Batch {
     pub number: u64,
     /// A client waits for its end: settlements in it are to be on disk by then.
     pub urgent: bool,
+    /// Every leader that has received the batch logs the publishes that it rejects. The next leader then nacks only those.
+    pub logs_rejections: bool,
     /// What is asked, in order.
     pub ops: Vec<Op>,
     /// What [`MessageRef`]s point into.

@@ -79,7 +79,7 @@ impl Story {
         self.number += 1;
         let mut effects = Vec::new();
         self.shard.apply(
-            Batch { connection: 1, number: self.number, urgent: false, ops, buffers },
+            Batch { connection: 1, number: self.number, ops, buffers, ..Batch::default() },
             &mut self.gate,
             &mut effects,
         );

@@ -59,6 +59,10 @@ impl Transport for NodeEnvironment<'_> {
         self.context.peers().peer_supports(leader, FeatureLevel::FULL_WINDOWS)
     }
 
+    fn logs_rejections(&self, leader: MemberId) -> bool {
+        self.context.peers().peer_supports(leader, FeatureLevel::LOGGED_REJECTIONS)
+    }
+
     fn send(&self, leader: MemberId, session: u64, request: Request) {
         let shard = self.context.address(self.slot);
         self.context.peers().send(leader, &NodeMessage::ToLeader { shard, session, request });

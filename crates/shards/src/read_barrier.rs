@@ -44,7 +44,7 @@ impl Shards {
         let len = u32::try_from(record.len()).expect("an empty record has a few bytes");
         let message = MessageRef { buffer: 0, start: 0, len, envelope_bytes: 0, properties_bytes: 0 };
         let ops = vec![Op::Enqueue(Enqueue::plain(Targets::One(stream), message))];
-        let batch = Batch { connection: id.0, number: 1, urgent: false, ops, buffers: vec![record] };
+        let batch = Batch { connection: id.0, number: 1, ops, buffers: vec![record], ..Batch::default() };
         let (done, applied) = oneshot::channel();
         self.mailbox(shard).send(ShardInput::Client(ClientInput::Register(ConnectionHandle::new(id))));
         let _registration = Registration { shards: self, shard, id };

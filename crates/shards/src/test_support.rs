@@ -29,7 +29,7 @@ pub(crate) fn member(number: u64) -> MemberId {
 
 /// A batch of [`CONNECTION`], with a buffer for [`publish`].
 pub(crate) fn batch(number: u64, ops: impl Into<Vec<Op>>) -> Batch {
-    Batch { connection: CONNECTION, number, urgent: false, ops: ops.into(), buffers: vec![vec![0; 4].into()] }
+    Batch { connection: CONNECTION, number, ops: ops.into(), buffers: vec![vec![0; 4].into()], ..Batch::default() }
 }
 
 pub(crate) fn publish(publish: u64) -> Op {
@@ -108,6 +108,10 @@ impl Transport for &FakeNode {
         true
     }
 
+    fn logs_rejections(&self, _: MemberId) -> bool {
+        !self.has_older_peer.get()
+    }
+
     fn enforces_credit(&self, _: MemberId) -> bool {
         true
     }
@@ -118,7 +122,8 @@ impl Transport for &FakeNode {
 
     fn send_batch(&self, leader: MemberId, session: u64, pending: &PendingBatch, filter: impl Fn(&Op) -> bool) {
         let ops: Vec<Op> = pending.batch.ops.iter().filter(|op| filter(op)).cloned().collect();
-        self.send(leader, session, Request::Batch(batch(pending.number, ops)));
+        let sent = Batch { logs_rejections: pending.batch.logs_rejections, ..batch(pending.number, ops) };
+        self.send(leader, session, Request::Batch(sent));
     }
 }
 

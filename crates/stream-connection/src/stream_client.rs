@@ -209,7 +209,7 @@ impl StreamClient {
         let bytes = bytes + BATCH_OVERHEAD_BYTES + ops.len() * OP_OVERHEAD_BYTES;
         self.in_flight_bytes += bytes;
         self.sent.insert((shard, number), Sent { tickets, offsets, refused: Vec::new(), bytes });
-        Batch { connection: self.handle.id.0, number, urgent: false, ops, buffers }
+        Batch { connection: self.handle.id.0, number, ops, buffers, ..Batch::default() }
     }
 
     /// Adds what has come to an end; pending while nothing has.

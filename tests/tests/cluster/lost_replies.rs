@@ -64,6 +64,29 @@ fn the_next_leader_repeats_a_nack_a_purge_ok_and_a_delete_ok() {
 }
 
 #[test]
+fn the_next_leader_confirms_what_a_queue_that_rejects_publishes_has_accepted() {
+    for overflow in ["reject-publish", "reject-publish-dlx"] {
+        let Some(network) = Network::new(3) else { return };
+        let mut cluster = Cluster::start_in(&network);
+        let Roles { owner, far, near } = Roles::of(&cluster);
+        let arguments = table([("x-max-length", AMQPValue::LongInt(2)), ("x-overflow", text(overflow))]);
+        Wire::open(cluster.node(owner))
+            .call(queue_declare("orders").with(|m| (m.durable, m.arguments) = (true, arguments)));
+        let mut publisher = publish(cluster.node(far), "orders");
+
+        // The publish still reaches the leader, but its confirm is lost.
+        network.cut(owner, far);
+        publisher.publish("", "orders", "accepted");
+        Wire::open(cluster.node(near)).has_ready("orders", 2);
+        cluster.kill(owner);
+        network.heal();
+
+        publisher.all_confirmed(2..=2);
+        assert_eq!(publisher.ready("orders"), 2);
+    }
+}
+
+#[test]
 fn an_auto_ack_delivery_arrives_after_its_leader_has_transferred_the_queue() {
     // The long election timeout keeps the delayed inter-node connection open.
     let (cluster, links) = Cluster::start_with_proxies("cluster.election_timeout = 10000\n", |_| {});

@@ -457,7 +457,7 @@ impl Pair {
         self.batches += 1;
         let number = self.batches;
         let mut effects = Vec::new();
-        let batch = Batch { connection, number, urgent: false, ops, buffers: vec![Bytes::from(data)] };
+        let batch = Batch { connection, number, ops, buffers: vec![Bytes::from(data)], ..Batch::default() };
         self.shard.apply(batch, &mut self.gate, &mut effects);
         assert_eq!(effects.pop(), Some(Effect::BatchDone { connection, number }), "a batch ends with its end");
         self.shard.deliver(&mut self.gate, &mut effects);

@@ -56,9 +56,9 @@ impl Story {
         let batch = Batch {
             connection: 1,
             number: self.number,
-            urgent: false,
             ops,
             buffers: vec![Bytes::from_static(MESSAGE)],
+            ..Batch::default()
         };
         self.shard.apply(batch, &mut Gate::default(), &mut self.effects);
         self.shard.deliver(&mut Gate::default(), &mut self.effects);

@@ -203,7 +203,7 @@ impl Side {
                 self.shard.execute(1, op, &mut self.disk, &mut effects);
             }
             op => {
-                let batch = Batch { connection: 1, number: 1, urgent: false, ops: vec![op], buffers: Vec::new() };
+                let batch = Batch { connection: 1, number: 1, ops: vec![op], buffers: Vec::new(), ..Batch::default() };
                 self.shard.apply(batch, &mut self.disk, &mut effects);
             }
         }
@@ -223,7 +223,7 @@ impl Side {
                 let (targets, ttl_ms, priority) = (Targets::One(QUEUE), stamp.ttl_ms, stamp.priority);
                 ops.push(Op::Enqueue(Enqueue { targets, message, ttl_ms, priority, publish: 1 }));
             }
-            let batch = Batch { connection: 1, number: 1, urgent: false, ops, buffers: vec![Bytes::from(data)] };
+            let batch = Batch { connection: 1, number: 1, ops, buffers: vec![Bytes::from(data)], ..Batch::default() };
             self.shard.apply(batch, &mut self.disk, &mut effects);
             refused = effects.iter().filter(|effect| matches!(effect, Effect::Rejected { .. })).count();
         } else {

@@ -646,20 +646,22 @@ fn read_request(input: &mut Reader<'_>) -> Read<Request> {
 fn put_batch(out: &mut Writer, number: u64, batch: &Batch, wanted: impl Fn(&Op) -> bool) {
     out.number(batch.connection);
     out.number(number);
-    out.flag(batch.urgent);
+    out.byte(u8::from(batch.urgent) | (u8::from(batch.logs_rejections) << 1));
     for op in batch.ops.iter().filter(|op| wanted(op)) {
         put_op(out, op, &batch.buffers);
     }
 }
 
 fn read_batch(input: &mut Reader<'_>) -> Read<Batch> {
-    let (connection, number, urgent) = (input.number()?, input.number()?, input.flag()?);
+    let (connection, number) = (input.number()?, input.number()?);
+    let flags = input.byte().filter(|flags| *flags < 4)?;
+    let (urgent, logs_rejections) = (flags & 1 != 0, flags & 2 != 0);
     let mut ops = Vec::new();
     while !input.rest.is_empty() {
         ops.push(read_op(input)?);
     }
     // The ops reference their messages in the frame.
-    Some(Batch { connection, number, urgent, ops, buffers: vec![input.frame.clone()] })
+    Some(Batch { connection, number, urgent, logs_rejections, ops, buffers: vec![input.frame.clone()] })
 }
 
 fn put_spec(out: &mut Writer, spec: &ConsumerSpec) {

@@ -192,11 +192,12 @@ fn shard_address(group: u32) -> ShardAddress {
 
 proptest! {
     #[test]
-    fn ops_decode_to_themselves(ops in ops(), connection in number(), number in number(), urgent: bool) {
-        let batch = Batch { connection, number, urgent, ops: ops.clone(), buffers: Vec::new() };
+    fn ops_decode_to_themselves(ops in ops(), connection in number(), number in number(), urgent: bool, logs_rejections: bool) {
+        let batch = Batch { connection, number, urgent, logs_rejections, ops: ops.clone(), buffers: Vec::new() };
         let decoded = sent(&NodeMessage::ToLeader { shard: ShardAddress::Durable(ShardId(0)), session: 2, request: Request::Batch(batch) });
         let NodeMessage::ToLeader { request: Request::Batch(batch), .. } = decoded else { panic!("{decoded:?}") };
         prop_assert_eq!((batch.connection, batch.number, batch.urgent), (connection, number, urgent));
+        prop_assert_eq!(batch.logs_rejections, logs_rejections);
         prop_assert_eq!(format!("{:?}", batch.ops), format!("{ops:?}"));
     }
 

@@ -44,7 +44,7 @@ fn a_batch_decodes_with_its_messages() {
         Op::Abandon,
     ];
     let buffers = messages.iter().map(|message| Bytes::from(message.clone())).collect();
-    let batch = Batch { connection: 3, number: 9, urgent: true, ops: ops.clone(), buffers };
+    let batch = Batch { connection: 3, number: 9, urgent: true, ops: ops.clone(), buffers, ..Batch::default() };
     let note =
         NodeMessage::ToLeader { shard: ShardAddress::Durable(ShardId(1)), session: 1, request: Request::Batch(batch) };
     let NodeMessage::ToLeader { shard: ShardAddress::Durable(ShardId(1)), session: 1, request: Request::Batch(batch) } =

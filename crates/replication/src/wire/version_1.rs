@@ -63,7 +63,8 @@ fn requests() -> Vec<Request> {
         Op::Resume { queue, consumer },
         Op::Abandon,
     ];
-    let batch = Batch { connection: 300, number: 9, urgent: true, ops, buffers: vec![message.into()] };
+    let batch =
+        Batch { connection: 300, number: 9, urgent: true, ops, buffers: vec![message.into()], ..Batch::default() };
     let holding = Holding { queue, consumer, spec: Some(spec), arrival: 11, held: sequences };
     let hello =
         Request::Hello { run: 12, term: None, holdings: vec![holding], credits: Vec::new(), full_windows: Vec::new() };

@@ -376,7 +376,7 @@ mod tests {
             };
             assert!(receive(from, 1, hello, &mut shard, &mut connections, &mut effects).is_none());
             let batch =
-                Batch { connection: incarnation, number: 3, urgent: false, ops: Vec::new(), buffers: Vec::new() };
+                Batch { connection: incarnation, number: 3, ops: Vec::new(), buffers: Vec::new(), ..Batch::default() };
             let batch =
                 receive(from, 1, Request::Batch(batch), &mut shard, &mut connections, &mut effects).expect("a batch");
             assert_eq!(

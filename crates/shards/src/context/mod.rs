@@ -165,6 +165,11 @@ impl ShardContext {
         self.peers.has_links() && self.peers.all_support(inboxes::FeatureLevel::BATCH_RESULTS)
     }
 
+    /// Whether another node can become the leader, and all nodes support [`queue::Batch::logs_rejections`].
+    pub(crate) fn all_log_rejections(&self) -> bool {
+        self.peers.has_links() && self.peers.all_support(inboxes::FeatureLevel::LOGGED_REJECTIONS)
+    }
+
     /// The configuration.
     #[inline]
     pub fn settings(&self) -> &ShardSettings {

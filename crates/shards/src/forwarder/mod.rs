@@ -45,6 +45,8 @@ pub(crate) trait Transport {
     fn checks_term(&self, leader: MemberId) -> bool;
     /// Whether the leader's release can begin a session with full delivery windows.
     fn accepts_full_windows(&self, leader: MemberId) -> bool;
+    /// Whether the leader's release supports [`Batch::logs_rejections`].
+    fn logs_rejections(&self, leader: MemberId) -> bool;
     /// Sends a request. It is lost if the leader is not connected.
     fn send(&self, leader: MemberId, session: u64, request: Request);
     /// Sends the ops of a batch that pass `filter`, without copying its messages.
@@ -66,20 +68,26 @@ impl PendingBatch {
 
     /// The batch for a leader that cannot decode a bulk close. That leader counts the deliveries as failed.
     pub(crate) fn without_bulk_close(&self) -> Batch {
-        let Batch { connection, number, urgent, ref ops, ref buffers } = *self.batch;
-        let mut ops = ops.clone();
+        let mut ops = self.batch.ops.clone();
         for op in &mut ops {
             if let Op::Detach { is_bulk_close, .. } = op {
                 *is_bulk_close = false;
             }
         }
-        Batch { connection, number, urgent, ops, buffers: buffers.clone() }
+        Batch { ops, buffers: self.batch.buffers.clone(), ..*self.batch }
     }
 
     fn remove_ops(&mut self, is_removed: impl Fn(&Op) -> bool) {
-        let Batch { connection, number, urgent, ref ops, ref buffers } = *self.batch;
-        let ops = ops.iter().filter(|op| !is_removed(op)).cloned().collect();
-        self.batch = Arc::new(Batch { connection, number, urgent, ops, buffers: buffers.clone() });
+        let ops = self.batch.ops.iter().filter(|op| !is_removed(op)).cloned().collect();
+        self.batch = Arc::new(Batch { ops, buffers: self.batch.buffers.clone(), ..*self.batch });
+    }
+
+    /// Prepares the batch for a leader that may not log its rejections. All later leaders must know that too.
+    fn clear_logs_rejections(&mut self) {
+        if self.batch.logs_rejections {
+            let (ops, buffers) = (self.batch.ops.clone(), self.batch.buffers.clone());
+            self.batch = Arc::new(Batch { logs_rejections: false, ops, buffers, ..*self.batch });
+        }
     }
 }
 
@@ -356,6 +364,9 @@ impl Forwarder {
         self.withdraw_abandoned(connections);
         self.drop_abandoned_appends(connections);
         let Some(leader) = leader else { return };
+        if !transport.logs_rejections(leader) {
+            self.pending.iter_mut().for_each(PendingBatch::clear_logs_rejections);
+        }
         let mut links = self.credits.begin_session();
         let holdings = self.holdings();
         // The others are not attached yet. Their credit is sent with their `Op::Attach`.

@@ -49,10 +49,9 @@ impl PendingBatch {
     /// Returns the other ops of the batch, if it has any. A message that was to move within the shard stays in its source queue.
     #[cold]
     fn without_messages(self) -> Option<Self> {
-        let Batch { connection, number, urgent, ref ops, .. } = *self.batch;
         let is_kept = |op: &&Op| !matches!(op, Op::Enqueue(_) | Op::Identify(_) | Op::DeadLetterDone { .. });
-        let ops: Vec<Op> = ops.iter().filter(is_kept).cloned().collect();
-        let batch = Batch { connection, number, urgent, ops, buffers: Vec::new() };
+        let ops: Vec<Op> = self.batch.ops.iter().filter(is_kept).cloned().collect();
+        let batch = Batch { ops, buffers: Vec::new(), ..*self.batch };
         (!batch.ops.is_empty()).then(|| Self { number: self.number, batch: Arc::new(batch) })
     }
 }

@@ -313,3 +313,14 @@ fn the_messages_of_a_named_stream_publisher_are_resent_only_while_it_is_connecte
         assert_eq!(has_append, is_resent, "{name:?} {is_connected}");
     }
 }
+
+#[test]
+fn a_batch_that_an_older_leader_has_received_no_longer_claims_logged_rejections() {
+    let mut it = Fixture::new();
+    it.forwarder.submit(Batch { logs_rejections: true, ..batch(70, [publish(1)]) });
+    let claims = [false, true, false].map(|is_older| {
+        it.node.has_older_peer.set(is_older);
+        resent(&it.connect(Some(2))).1.logs_rejections
+    });
+    assert_eq!(claims, [true, false, false]);
+}

@@ -46,9 +46,12 @@ pub(super) fn repeat_rejections<E>(
     rejected.map(|enqueue| reject(from, id, batch, enqueue.publish, cx)).count() > 0
 }
 
-/// The publishes that an earlier leader may have rejected without logging it, because a member ran an older release. The log does not
-/// show when that ended. They are nacked, because a duplicate is better than a loss.
+/// The publishes that an earlier leader may have rejected without logging it, because a member ran an older release when the batch
+/// was sent. They are nacked, because a duplicate is better than a loss.
 pub(super) fn possibly_rejected(id: BatchId, batch: &Batch, cx: &Context<'_, impl Environment>) -> Vec<u64> {
+    if batch.logs_rejections {
+        return Vec::new();
+    }
     let is_last_logged = cx.applied.batches.get(&id.incarnation) == Some(&id.number);
     let may_be_oversized = !is_last_logged && cx.env.needs_own_file(buffer_bytes(batch));
     enqueues(batch).filter(|it| may_be_oversized || may_reject(it, cx.queues)).map(|it| it.publish).collect()

@@ -10,6 +10,7 @@ mod batches;
 mod disconnected;
 pub(crate) mod entry_builder;
 mod filters;
+mod letters;
 mod proposals;
 mod replies;
 mod reports;
@@ -31,6 +32,7 @@ use rustc_hash::FxHashMap;
 
 use self::batches::OpenBatches;
 use self::disconnected::DisconnectedNodes;
+use self::letters::WithheldLetters;
 use self::proposals::Proposals;
 use self::replies::WithheldReplies;
 use self::reports::Reports;
@@ -141,6 +143,7 @@ pub(crate) struct Leader {
     proposals: Proposals,
     settlements: Settlements,
     replies: WithheldReplies,
+    letters: WithheldLetters,
     /// The results in the applied entries, and all results of this term.
     results: BatchResults,
     /// Deleted queues whose records are still in the metadata. The log keeps them, so that the next leader does not create them.
@@ -310,6 +313,7 @@ impl Leader {
         for queue in self.deleted.extract_if(.., |queue| cx.env.knows_removal(*queue)) {
             self.proposals.entry.urgent_ops(&cx.env).drop_queue(queue);
         }
+        self.letters.filter(cx.effects, self.proposals.last_committed());
         cx.env.dispatch(cx.connections, cx.effects);
     }
 
@@ -381,15 +385,17 @@ impl Leader {
         filters::reject(open.from, id, &open.batch, crate::publish_name::rejected_by_queue(publish), cx);
         // The nacks for this node's clients cannot be lost.
         if open.from.is_some() && publish != 0 {
-            self.record_rejections(id, (publish, publish), &cx.env);
+            self.record_rejections(id, (publish, publish), open.batch.logs_rejections, &cx.env);
         }
     }
 
     /// Records a range of rejected publishes. It is logged no later than the messages' removal and their node's later batches.
-    fn record_rejections(&mut self, id: BatchId, (first, last): (u64, u64), env: &impl Environment) {
+    /// `must_log`: the batch's node knows that all members can decode it, which this node may not know yet.
+    fn record_rejections(&mut self, id: BatchId, (first, last): (u64, u64), must_log: bool, env: &impl Environment) {
         self.results.record(id, BatchResult::Rejected { first, last });
-        if env.logs_results() {
+        if must_log || env.logs_results() {
             self.proposals.entry.add_rejections(id, (first, last), env);
+            self.letters.await_entry(self.proposals.last_needed());
         }
     }
 

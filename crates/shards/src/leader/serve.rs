@@ -117,7 +117,7 @@ impl Leader {
         let is_logged = cx.applied.batches.get(&id.incarnation).is_some_and(|&last| id.number <= last);
         if is_logged || is_repeated {
             for publish in if is_repeated { Vec::new() } else { filters::possibly_rejected(id, batch, cx) } {
-                self.record_rejections(id, (publish, publish), &cx.env);
+                self.record_rejections(id, (publish, publish), batch.logs_rejections, &cx.env);
             }
             if filters::repeat_rejections(from, id, batch, &self.results, cx) {
                 filters::remove_messages(batch);
@@ -127,7 +127,7 @@ impl Leader {
         }
         let is_oversized = filters::reject_oversized(from, id, batch, cx);
         if is_oversized {
-            self.record_rejections(id, (0, u64::MAX), &cx.env);
+            self.record_rejections(id, (0, u64::MAX), batch.logs_rejections, &cx.env);
             filters::remove_messages(batch);
         }
         !is_oversized

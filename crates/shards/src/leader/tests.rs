@@ -109,6 +109,16 @@ impl Fixture {
         self.turn()
     }
 
+    /// Sends a batch as a node does whose cluster has no older release.
+    fn send_after_upgrade(&mut self, number: u64, ops: impl Into<Vec<Op>>) -> Vec<Event> {
+        self.receive(Request::Batch(Batch { logs_rejections: true, ..batch(number, ops) }));
+        self.turn()
+    }
+
+    fn take_dead_letters(&mut self) -> usize {
+        self.node.effects.take().iter().filter(|effect| matches!(effect, Effect::DeadLetter(_))).count()
+    }
+
     fn begin_turn(&mut self) {
         self.queues.set_now(self.now_ms);
         let (leader, mut cx) = self.split();
@@ -343,6 +353,49 @@ fn rule_13_what_an_older_release_may_have_rejected_is_nacked_after_the_upgrade()
         assert_events!(it.send(1, [publish(1), publish(2)]), [Event::Rejected { .. }, Event::Rejected { .. }, _]);
         it.reconnect();
     }
+}
+
+#[test]
+fn rule_13_the_next_leader_nacks_only_what_was_rejected() {
+    // The first leader may not know yet that all members are upgraded.
+    for has_older_peer in [false, true] {
+        let mut it = Fixture::new(Some(limit_of_one()));
+        it.node.has_older_peer.set(has_older_peer);
+        it.send_after_upgrade(1, [publish(1), publish(2)]);
+        it.commit();
+        it.commit();
+        it.fail_over();
+        let events = it.send_after_upgrade(1, [publish(1), publish(2)]);
+        assert_events!(events, [Event::Rejected { publish: 2, .. }, Event::BatchDone { .. }]);
+        assert_eq!(it.logged_messages(), 1);
+    }
+}
+
+#[test]
+fn rule_13_a_message_whose_rejection_is_not_committed_is_confirmed_and_kept() {
+    for overflow in [Overflow::RejectPublish, Overflow::RejectPublishDlx] {
+        let mut it = Fixture::new(Some(QueueLimits { overflow, dead_letters: true, ..limit_of_one() }));
+        // A new leader pauses its dead letters.
+        it.run_for(20_000);
+        it.send_after_upgrade(1, [publish(1), publish(2)]);
+        assert_events!(it.commit(), [Event::Rejected { publish: 2, .. }, Event::BatchDone { .. }]);
+        it.fail_over();
+        assert_events!(it.send_after_upgrade(1, [publish(1), publish(2)]), [Event::BatchDone { .. }]);
+        it.run_for(20_000);
+        assert_eq!((it.logged_messages(), it.take_dead_letters()), (2, 0), "{overflow:?}");
+    }
+}
+
+#[test]
+fn rule_13_a_rejected_message_is_dead_lettered_when_its_rejection_is_committed() {
+    let limits = QueueLimits { overflow: Overflow::RejectPublishDlx, dead_letters: true, ..limit_of_one() };
+    let mut it = Fixture::new(Some(limits));
+    it.run_for(20_000);
+    it.send_after_upgrade(1, [publish(1), publish(2)]);
+    it.commit();
+    assert_eq!(it.take_dead_letters(), 0);
+    it.commit();
+    assert_eq!(it.take_dead_letters(), 1);
 }
 
 #[test]

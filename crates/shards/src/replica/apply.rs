@@ -3,7 +3,7 @@
 use cluster::{Committed, Proposed};
 use durable::entry::{self, LogOp};
 use durable::{BatchId, BatchResult, annotations, follower_settings, stamp_of};
-use queue::{CommittedMessage, Journal, Machine, Message, QueueId, Targets};
+use queue::{CommittedMessage, Journal, Machine, Message, QueueId, Reason, Targets};
 use storage::FileKind;
 
 use super::{Clients, Replica};
@@ -93,7 +93,8 @@ impl Replica {
                         machine.note_annotations(&sequences, &annotations(&added));
                     }
                 }
-                LogOp::Leaving { queue, reason, sequences } if !leads => {
+                // The leader has not recorded the messages that it has rejected.
+                LogOp::Leaving { queue, reason, sequences } if !leads || reason == Reason::MaxLen => {
                     if let Some(machine) = self.state.queues.queue_mut(queue) {
                         machine.note_leaving(reason, &sequences);
                     }

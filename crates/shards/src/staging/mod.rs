@@ -323,7 +323,8 @@ impl Staging {
             let own_bytes = std::mem::take(&mut stage.own_bytes);
             let mut send = |number: &mut u64, ops: Vec<Op>, buffers: Vec<Bytes>, bytes: usize| {
                 let bytes = bytes + ops.len() * OP_BYTES;
-                let batch = Batch { connection: self.connection, number: *number, urgent, ops, buffers };
+                let batch =
+                    Batch { connection: self.connection, number: *number, urgent, ops, buffers, ..Batch::default() };
                 sent(Sent { shard: index, number: *number, bytes });
                 *number += 1;
                 shards.hand_over(index, batch);

@@ -105,6 +105,7 @@ impl ShardTask {
                     let is_durable = self.context.table().shard_id(self.slot).is_some();
                     is_durable && self.context.groups().is_draining(self.context.peers().me())
                 });
+                batch.logs_rejections = self.context.all_log_rejections();
                 forwarder.submit(batch);
             }
             ClientInput::OpsOfEpoch(epoch, _) if epoch < connections.epoch => {}
