@@ -103,6 +103,11 @@ impl Letters {
         self.waiting.iter().take(count).map(|waiting| waiting.sequence.0).collect()
     }
 
+    /// Moves the letters of earlier leaders to the front, in queue order. A new leader can add letters before it has found them all.
+    pub(crate) fn put_retries_first(&mut self) {
+        self.waiting.make_contiguous().sort_by_key(|letter| if letter.is_retry { letter.sequence.0 } else { u64::MAX });
+    }
+
     fn next_to_send(&self, now: u64, bytes_of_shard: usize) -> Option<Unsent> {
         let is_within_limit = bytes_of_shard < LETTER_BYTES_IN_FLIGHT || self.in_flight_bytes < GUARANTEED_BYTES;
         self.waiting.front().copied().filter(|_| self.has_room() && is_within_limit && now >= self.paused_until_ms)

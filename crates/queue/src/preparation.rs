@@ -140,6 +140,9 @@ impl Machine {
             let next = self.returns.first_from(from);
             next.and_then(|number| self.ensure_slot(Sequence(number)));
             self.preparation().restore_from = next.map(|number| number + 1);
+            if next.is_none() {
+                self.need_upkeep().letters.put_retries_first();
+            }
         }
         Ok(())
     }

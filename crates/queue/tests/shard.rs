@@ -805,3 +805,19 @@ fn a_queue_counts_what_happens_to_its_messages() {
     assert_eq!((tally.published, tally.delivered, tally.redelivered, tally.acknowledged), (3, 3, 2, 1));
     assert_eq!((tally.got_no_ack, tally.got_nothing, tally.got), (2, 1, 0));
 }
+
+#[test]
+fn a_new_leader_sends_the_logged_letters_before_those_of_resent_rejections() {
+    let settings = with_rules(true, QueueLimits { dead_letters: true, ..QueueLimits::default() });
+    let mut story = Story::with(settings.clone());
+    let message = |body: &[u8]| (Message::from_parts(b"\0\0", b"\0\0", body), Stamp::default());
+    story.gate.disk.insert(1, vec![message(b"first"), message(b"second"), message(b"third")]);
+    let chunk = Chunk { count: 3, bytes: 30, file: 1, offset: 1, length: 9, ..Chunk::default() };
+    let mut machine = Machine::restore(QUEUE, settings, Sequence(3), Sequence(3), vec![chunk], &[]);
+    machine.note_leaving(Reason::Rejected, &[Sequence(0), Sequence(1)].into_iter().collect());
+    story.shard.restore(QUEUE, machine);
+    story.shard.begin(0, 0, true);
+    let held = Intervals::one(Sequence(2));
+    story.shard.adopt(&queue::Holding { queue: QUEUE, consumer: consumer(1), spec: None, arrival: 0, held });
+    assert_eq!(story.settle(1, Outcome::Discard, &[2]), ["Rejected>first", "Rejected>second", "Rejected>third"]);
+}
