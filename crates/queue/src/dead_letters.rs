@@ -209,7 +209,10 @@ impl Machine {
     pub(crate) fn add_letter(&mut self, sequence: Sequence, reason: Reason) {
         let is_retry = self.returns.leaving(sequence).is_some();
         if self.settings.durable && !is_retry {
-            self.returns.note_leaving(sequence, reason);
+            // The letters of a deduplicating queue wait for their commit. A record without one would let this replica skip it later.
+            if !self.settings.deduplicates() {
+                self.returns.note_leaving(sequence, reason);
+            }
             self.log_leaving(sequence, reason);
         }
         self.push_letter(sequence, reason, is_retry);

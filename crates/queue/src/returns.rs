@@ -225,7 +225,7 @@ impl Machine {
         live
     }
 
-    /// Applies the logged start of dead-lettering. A leader needs this only for the messages that it has rejected.
+    /// Applies the logged start of dead-lettering. A leader needs this for rejected publishes, and in a deduplicating queue.
     pub fn note_leaving(&mut self, reason: Reason, sequences: &Intervals) {
         self.live_among(sequences).iter().for_each(|sequence| self.returns.note_leaving(sequence, reason));
     }

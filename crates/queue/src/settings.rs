@@ -152,6 +152,12 @@ impl Settings {
         self.limits.as_deref().is_some_and(|limits| limits.dead_letters)
     }
 
+    /// Whether the queue drops a message whose key another of its messages has.
+    #[must_use]
+    pub fn deduplicates(&self) -> bool {
+        self.limits.as_deref().is_some_and(|limits| limits.unique.is_some())
+    }
+
     pub(crate) fn tracks_returns(&self) -> bool {
         self.limits.as_deref().is_some_and(|limits| limits.tracks_returns)
     }

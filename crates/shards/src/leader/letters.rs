@@ -1,24 +1,46 @@
-//! Withholds dead letters until the earlier rejections of publishes are committed.
+//! Withholds dead letters until the log has the decisions that caused them.
 //!
-//! A `reject-publish-dlx` queue dead-letters the messages that it rejects. If such a rejection is not committed, the next leader confirms
-//! the message. A dead letter that was already sent would then remove a confirmed message from its queue.
+//! A letter that was sent removes its message, also under the next leader. If that leader does not know of the letter, it can confirm a
+//! publish because of that message: a resent publish that a `reject-publish-dlx` queue had rejected, or a duplicate in a deduplicating
+//! queue. The removal would then lose a confirmed message.
 
 use std::collections::VecDeque;
 
 use queue::Effect;
 
+/// Stands for the entry that will have the current changes of the queues. Its number is not known until it is closed.
+const UNLOGGED: u64 = u64::MAX;
+
 #[derive(Default)]
 pub(super) struct WithheldLetters {
-    /// The number of the entry with the latest rejection.
+    /// The entry that new letters wait for.
     awaited_entry: u64,
-    /// Each letter with the entry that must be committed first. The queues count them as in flight, which bounds them.
+    /// Each letter with the entry that must be committed first, ascending. The queues count them as in flight, which bounds them.
     letters: VecDeque<(u64, Effect)>,
 }
 
 impl WithheldLetters {
-    /// This entry has a rejection.
-    pub(super) fn await_entry(&mut self, entry: u64) {
-        self.awaited_entry = entry;
+    /// Makes new letters wait until the current changes of the queues are committed.
+    pub(super) fn await_changes(&mut self) {
+        self.awaited_entry = UNLOGGED;
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.letters.is_empty()
+    }
+
+    /// Whether a letter waits for a call of [`Self::logged`].
+    pub(super) fn has_unlogged(&self) -> bool {
+        self.letters.back().is_some_and(|(entry, _)| *entry == UNLOGGED)
+    }
+
+    /// All changes of the queues are in the entries up to this one.
+    #[inline]
+    pub(super) fn logged(&mut self, entry: u64) {
+        if self.awaited_entry == UNLOGGED {
+            self.awaited_entry = entry;
+            self.letters.iter_mut().rev().take_while(|it| it.0 == UNLOGGED).for_each(|it| it.0 = entry);
+        }
     }
 
     /// Removes the letters that must wait from `effects`, and adds those whose wait has ended. Keeps the order of the letters.

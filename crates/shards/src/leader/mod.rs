@@ -234,7 +234,8 @@ impl Leader {
 
     /// When the leader needs a turn even without input.
     pub(crate) fn next_timer(&self, queues: &Shard) -> Option<u64> {
-        let entry = self.is_entry_due().then_some(0);
+        let has_idle_letters = self.letters.has_unlogged() && self.settlements.due_at_ms().is_none();
+        let entry = (self.is_entry_due() || has_idle_letters).then_some(0);
         let requeue = self.disconnected.due_at_ms().filter(|_| !self.settings.is_waiting());
         [queues.next_timer(), entry, self.reports.due_at_ms, requeue, self.retry_at_ms, self.settlements.due_at_ms()]
             .into_iter()
@@ -247,10 +248,11 @@ impl Leader {
         self.reports.awaited.is_empty() && !self.settings.is_closed() && env.has_lease()
     }
 
-    /// Whether at most `limit` batches wait for a commit, and they only publish and settle.
+    /// Whether at most `limit` batches wait for a commit, they only publish and settle, and no dead letter waits.
     pub(crate) fn has_little_queued(&self, limit: usize) -> bool {
         let mut queued = self.batches.queued();
         queued.len() <= limit
+            && self.letters.is_empty()
             && queued.all(|it| it.ops.iter().all(|op| matches!(op, Op::Enqueue(_) | Op::Settle { .. })))
     }
 
@@ -304,6 +306,11 @@ impl Leader {
         }
         // The record is removed when the deletion is committed, because this leader may already have been replaced.
         cx.effects.retain(|effect| {
+            if let Effect::DeadLetter(letter) = effect
+                && cx.queues.queue(letter.queue).is_some_and(|machine| machine.settings().deduplicates())
+            {
+                self.letters.await_changes();
+            }
             let Effect::QueueGone { queue } = *effect else { return true };
             self.deleted.push(queue);
             self.proposals.entry.urgent_ops(&cx.env).deleted(queue);
@@ -343,6 +350,9 @@ impl Leader {
             false => SETTLE_MS,
         });
         if !self.is_entry_due() && self.settlements.due_at_ms().is_none_or(|due| due > now_ms) {
+            if self.settlements.due_at_ms().is_none() {
+                self.letters.logged(self.proposals.last_needed());
+            }
             return;
         }
         self.proposals.add_journals(self.settlements.take_journals(), &cx.env);
@@ -353,6 +363,7 @@ impl Leader {
             self.replies.unlogged_results().filter(|_| cx.env.logs_results()).for_each(|(id, it)| ops.result(id, it));
         }
         let entry = self.proposals.close_entry(&cx.env);
+        self.letters.logged(entry);
         let is_needed = |connection| cx.connections.has(connection) || self.batches.queued().len() > 0;
         self.replies.logged(entry, self.proposals.last_committed(), is_needed);
         if self.settlements.logged(entry) {
@@ -380,6 +391,7 @@ impl Leader {
 
     /// A queue has rejected the message at this position of a committed batch.
     pub(crate) fn message_rejected(&mut self, id: BatchId, position: usize, cx: &mut Context<'_, impl Environment>) {
+        self.letters.await_changes();
         let Some(open) = self.batches.get(id) else { return };
         let Some(publish) = filters::enqueues(&open.batch).nth(position).map(|enqueue| enqueue.publish) else { return };
         filters::reject(open.from, id, &open.batch, crate::publish_name::rejected_by_queue(publish), cx);
@@ -395,7 +407,6 @@ impl Leader {
         self.results.record(id, BatchResult::Rejected { first, last });
         if must_log || env.logs_results() {
             self.proposals.entry.add_rejections(id, (first, last), env);
-            self.letters.await_entry(self.proposals.last_needed());
         }
     }
 

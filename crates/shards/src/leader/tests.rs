@@ -399,6 +399,27 @@ fn rule_13_a_rejected_message_is_dead_lettered_when_its_rejection_is_committed()
 }
 
 #[test]
+fn a_deduplicating_queue_sends_a_dead_letter_only_after_the_log_has_it() {
+    let unique = Some(queue::KeyOf(|_| None));
+    for overflow in [Overflow::DropHead, Overflow::RejectPublishDlx] {
+        let mut it = Fixture::new(Some(QueueLimits { overflow, unique, dead_letters: true, ..limit_of_one() }));
+        it.run_for(20_000);
+        // No rejection is logged for a publish without a confirm.
+        it.send_after_upgrade(1, [publish(0), publish(0)]);
+        let is_leaving = |op: &LogOp| matches!(op, LogOp::Leaving { .. });
+        let has_logged = (0..3).any(|_| {
+            it.commit();
+            assert_eq!(it.take_dead_letters(), 0, "{overflow:?}");
+            it.has_proposed(is_leaving)
+        });
+        assert!(has_logged);
+        assert_eq!(it.queues.queue(QUEUE).unwrap().leaving().count(), 0);
+        it.commit();
+        assert_eq!(it.take_dead_letters(), 1);
+    }
+}
+
+#[test]
 fn rule_7_a_committed_purge_does_not_run_again() {
     let purge = || [Op::Purge { queue: QUEUE, token: Some(TOKEN) }];
     for interrupt in [Fixture::reconnect, Fixture::lose_forwarder, Fixture::fail_over] {

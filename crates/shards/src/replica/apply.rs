@@ -3,7 +3,7 @@
 use cluster::{Committed, Proposed};
 use durable::entry::{self, LogOp};
 use durable::{BatchId, BatchResult, annotations, follower_settings, stamp_of};
-use queue::{CommittedMessage, Journal, Machine, Message, QueueId, Reason, Targets};
+use queue::{CommittedMessage, Journal, Machine, Message, QueueId, Targets};
 use storage::FileKind;
 
 use super::{Clients, Replica};
@@ -93,8 +93,8 @@ impl Replica {
                         machine.note_annotations(&sequences, &annotations(&added));
                     }
                 }
-                // The leader has not recorded the messages that it has rejected.
-                LogOp::Leaving { queue, reason, sequences } if !leads || reason == Reason::MaxLen => {
+                // The leader records some letters only now.
+                LogOp::Leaving { queue, reason, sequences } => {
                     if let Some(machine) = self.state.queues.queue_mut(queue) {
                         machine.note_leaving(reason, &sequences);
                     }
@@ -107,7 +107,7 @@ impl Replica {
                     }
                 }
                 LogOp::Delivered { queue, up_to } => self.state.queues.note_handed_out(queue, up_to),
-                LogOp::Returned { .. } | LogOp::Annotated { .. } | LogOp::Leaving { .. } => {}
+                LogOp::Returned { .. } | LogOp::Annotated { .. } => {}
                 LogOp::Create { queue } => {
                     // The leader may have deleted the queue before its creation was committed.
                     if self.state.queues.queue(queue).is_none() && !self.state.queues.is_ended(queue) {
