@@ -1,14 +1,14 @@
 //! Queues that drop a message if an earlier one with the same key is still ready, delayed or unacknowledged.
 //!
 //! The queue keeps a fixed-size digest of each key, so it needs no bodies. A key is free again when its message is settled or
-//! dead-lettered.
+//! dead-lettered. It is also free when its message has expired and no consumer holds it, because the removal can come much later.
 //!
 //! A message that a mover has picked keeps its key, and its copy can return before the mover acknowledges it. The queue cannot tell that
 //! copy from another duplicate. It therefore keeps the original if it may have dropped any duplicate since the pick.
 
 use crate::collections::{SequenceMap, SortedSet};
 use crate::slot::State;
-use crate::{Intervals, Machine, Message, Sequence};
+use crate::{Intervals, Machine, Message, Sequence, Stamp};
 
 /// A collision-resistant digest of a deduplication key.
 pub type KeyDigest = [u8; 16];
@@ -25,18 +25,38 @@ impl PartialEq for KeyOf {
 
 impl Eq for KeyOf {}
 
+/// A key whose message can expire. It has the times of the stamp, because the message's slot can be evicted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct ExpiringKey {
+    digest: KeyDigest,
+    number: u64,
+    enqueued_at_ms: u64,
+    ttl_ms: u64,
+}
+
 /// The keys in use. `digests` and `by_message` have the same entries.
 #[derive(Debug, Default)]
 pub(crate) struct Keys {
     digests: SortedSet<KeyDigest>,
     by_message: SequenceMap<KeyDigest>,
+    /// The keys whose messages had a deadline when they were registered.
+    expiring: SortedSet<ExpiringKey>,
     /// The keys of picked messages for which no duplicate has arrived since the last pick.
     removable: SortedSet<KeyDigest>,
 }
 
 impl Keys {
     pub(crate) fn memory_bytes(&self) -> usize {
-        self.digests.memory_bytes() + self.by_message.memory_bytes() + self.removable.memory_bytes()
+        let sets = self.digests.memory_bytes() + self.expiring.memory_bytes() + self.removable.memory_bytes();
+        sets + self.by_message.memory_bytes()
+    }
+
+    fn contains(&self, digest: KeyDigest) -> bool {
+        self.digests.first_from(digest) == Some(digest)
+    }
+
+    fn expiring(&self, digest: KeyDigest) -> Option<ExpiringKey> {
+        self.expiring.first_from(ExpiringKey { digest, ..ExpiringKey::default() }).filter(|key| key.digest == digest)
     }
 
     fn is_removable(&self, digest: KeyDigest) -> bool {
@@ -55,30 +75,57 @@ impl Keys {
         for (number, &digest) in kept.runs().iter().flat_map(|&(first, last)| old.by_message.range(first, last)) {
             self.digests.insert(digest);
             self.by_message.insert(number, digest);
+            old.expiring(digest).into_iter().for_each(|key| self.expiring.insert(key));
         }
         old
     }
 }
 
 impl Machine {
+    fn digest_of(&self, message: &Message) -> Option<KeyDigest> {
+        self.settings.rule(|limits| limits.unique).and_then(|KeyOf(key_of)| key_of(message))
+    }
+
+    /// Whether a TTL or a length limit is about to remove messages, and this new message has the key of any message in the queue.
+    #[inline]
+    pub(crate) fn may_duplicate_removed(&self, message: &Message, now: u64) -> bool {
+        let is_taken = |digest| self.upkeep.as_ref().is_some_and(|upkeep| upkeep.keys.contains(digest));
+        self.settings.deduplicates()
+            && (self.must_drop_head() || self.next_expiry().is_some_and(|at| at <= now))
+            && self.digest_of(message).is_some_and(is_taken)
+    }
+
+    /// The message that has this key, if it has expired and is not held.
+    fn expired_with_key(&self, digest: KeyDigest, now: u64) -> Option<Sequence> {
+        let ExpiringKey { number, enqueued_at_ms, ttl_ms, .. } = self.upkeep.as_ref()?.keys.expiring(digest)?;
+        let deadline = self.lifetimes().deadline(Sequence(number), Stamp { enqueued_at_ms, ttl_ms, priority: None })?;
+        let is_held = self.slots.get(number).is_some_and(|slot| slot.state == State::Held);
+        (deadline <= now && !is_held).then_some(Sequence(number))
+    }
+
     /// Registers the key of a message, if it has one. Returns `false` if another message has that key.
-    pub(crate) fn claim_key(&mut self, sequence: Sequence, message: &Message) -> bool {
-        let Some(digest) = self.settings.rule(|limits| limits.unique).and_then(|KeyOf(key_of)| key_of(message)) else {
-            return true;
-        };
+    pub(crate) fn claim_key(&mut self, sequence: Sequence, message: &Message, stamp: Stamp, now: u64) -> bool {
+        let Some(digest) = self.digest_of(message) else { return true };
         let is_leaving = self.slots.get(sequence.0).is_some_and(|slot| slot.state == State::Leaving);
-        let keys = &mut self.need_upkeep().keys;
-        if is_leaving || keys.by_message.get(sequence.0).is_some() {
+        if is_leaving || self.need_upkeep().keys.by_message.get(sequence.0).is_some() {
             return true;
         }
-        let is_free = keys.digests.first_from(digest) != Some(digest);
-        if is_free {
-            keys.digests.insert(digest);
-            keys.by_message.insert(sequence.0, digest);
-        } else {
-            keys.clear_removable(digest);
+        if let Some(expired) = self.expired_with_key(digest, now) {
+            self.release_key(expired);
         }
-        is_free
+        let can_expire = self.lifetimes().deadline(sequence, stamp).is_some();
+        let keys = &mut self.need_upkeep().keys;
+        if keys.contains(digest) {
+            keys.clear_removable(digest);
+            return false;
+        }
+        keys.digests.insert(digest);
+        keys.by_message.insert(sequence.0, digest);
+        if can_expire {
+            let Stamp { enqueued_at_ms, ttl_ms, .. } = stamp;
+            keys.expiring.insert(ExpiringKey { digest, number: sequence.0, enqueued_at_ms, ttl_ms });
+        }
+        true
     }
 
     /// Starts to watch for duplicates of a message that a mover has picked.
@@ -108,6 +155,9 @@ impl Machine {
         {
             upkeep.keys.digests.remove(digest);
             upkeep.keys.clear_removable(digest);
+            if let Some(key) = upkeep.keys.expiring(digest) {
+                upkeep.keys.expiring.remove(key);
+            }
         }
     }
 

@@ -218,7 +218,7 @@ impl Machine {
         )
     }
 
-    fn must_drop_head(&self) -> bool {
+    pub(crate) fn must_drop_head(&self) -> bool {
         self.settings.limits.as_deref().is_some_and(|limits| limits.overflow == Overflow::DropHead)
             && self.exceeds_limits(self.ready.len(), self.ready_body_bytes())
             && self.may_dispose()

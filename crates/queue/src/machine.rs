@@ -209,7 +209,7 @@ impl Machine {
         let sequence = self.take_sequence();
         let slot = Slot::new(stamp, body_bytes(&message));
         if self.settings.limits.is_some() {
-            if !self.claim_key(sequence, &message) {
+            if !self.claim_key(sequence, &message, stamp, now) {
                 if self.settings.durable {
                     self.group_new(sequence, &message, stamp, Progress::Withdrawn);
                 }

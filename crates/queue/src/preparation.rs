@@ -159,7 +159,9 @@ impl Machine {
                 cx.spend(1)?;
                 let messages = if self.settings.must_scan(chunk.marks) { self.read(&chunk, cx)? } else { Vec::new() };
                 for (sequence, loaded) in messages.into_iter().filter(|(sequence, _)| sequence.0 >= from) {
-                    let is_duplicate = !self.claim_key(sequence, &loaded.message);
+                    // An expired message can have given its key to a later one, and must still be dead-lettered.
+                    let is_duplicate = !self.claim_key(sequence, &loaded.message, loaded.stamp, cx.now)
+                        && self.lifetimes().deadline(sequence, loaded.stamp).is_none_or(|deadline| deadline > cx.now);
                     let has_own_lane = self.settings.lane_of(&loaded.stamp) != self.ready.normal_lane();
                     if is_duplicate || has_own_lane || self.slots.get(sequence.0).is_some() {
                         self.index(sequence, &loaded, &chunk);

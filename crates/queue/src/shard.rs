@@ -184,6 +184,10 @@ impl Entry {
         host: &mut A,
         effects: &mut Vec<Effect>,
     ) -> bool {
+        if self.machine.may_duplicate_removed(message, work.now) {
+            let (machine, mut cx) = self.with_context(work, OP_ALLOWANCE, host);
+            machine.remove_due(&mut cx, effects);
+        }
         self.machine.is_full_for(message) && {
             let (machine, mut cx) = self.with_context(work, OP_ALLOWANCE, host);
             machine.refuses(message, &mut cx, effects)

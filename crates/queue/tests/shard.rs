@@ -821,3 +821,36 @@ fn a_new_leader_sends_the_logged_letters_before_those_of_resent_rejections() {
     story.shard.adopt(&queue::Holding { queue: QUEUE, consumer: consumer(1), spec: None, arrival: 0, held });
     assert_eq!(story.settle(1, Outcome::Discard, &[2]), ["Rejected>first", "Rejected>second", "Rejected>third"]);
 }
+
+/// The first letter of a body is the key.
+fn deduplicating(durable: bool, limits: QueueLimits) -> Settings {
+    let unique = Some(KeyOf(|message| message.body_bytes().first().map(|&key| [key; 16])));
+    with_rules(durable, QueueLimits { unique, ..limits })
+}
+
+#[test]
+fn a_message_that_the_length_limit_displaces_in_the_same_batch_frees_its_key() {
+    let mut story = Story::with(deduplicating(false, QueueLimits { max_length: Some(2), ..QueueLimits::default() }));
+    story.publish(&["a1", "b1"]);
+    story.publish(&["c1", "a2", "c2"]);
+    let all: Vec<String> = (0..2).flat_map(|_| story.get(true)).collect();
+    assert_eq!(all, ["got c1 left 1", "got a2 left 0"]);
+}
+
+#[test]
+fn a_new_leader_keeps_a_message_whose_key_belongs_to_an_expired_one() {
+    let settings = deduplicating(true, QueueLimits::default());
+    let mut story = Story::with(settings.clone());
+    let message = |body: &[u8], ttl_ms| {
+        (Message::from_parts(b"\0\0", b"\0\0", body), Stamp { enqueued_at_ms: 0, ttl_ms, priority: None })
+    };
+    let messages = [(b"b1", 5000), (b"a1", 10), (b"a2", Stamp::NO_TTL), (b"b2", Stamp::NO_TTL)];
+    story.gate.disk.insert(1, messages.map(|(body, ttl_ms)| message(body, ttl_ms)).into());
+    let marks = Marks { timed: true, ..Marks::default() };
+    let chunk = Chunk { count: 4, bytes: 40, file: 1, offset: 1, length: 9, marks, ..Chunk::default() };
+    story.shard.restore(QUEUE, Machine::restore(QUEUE, settings, Sequence(4), Sequence(0), vec![chunk], &[]));
+    story.shard.begin(1000, 1000, true);
+    story.shard.hand_out_freely();
+    let all: Vec<String> = (0..2).flat_map(|_| story.get(true)).collect();
+    assert_eq!(all, ["got b1 left 1", "got a2 left 0"]);
+}

@@ -69,6 +69,20 @@ impl Machine {
         self.is_full_for(message)
     }
 
+    /// Delivers what it can, and then applies the TTLs and length limits without waiting for the end of the turn.
+    #[cold]
+    pub(super) fn remove_due<A: Admission>(&mut self, cx: &mut Context<'_, A>, effects: &mut Vec<Effect>) {
+        self.set_now(cx.now);
+        let mut has_more = self.prepare(cx).map(|()| true);
+        while has_more == Ok(true) {
+            has_more = self.pump(cx, effects);
+        }
+        if has_more.is_ok() && !self.awaits_log() && !self.is_indexing_groups() {
+            // The queue's next turn continues after a pause.
+            _ = self.enforce_limits(cx);
+        }
+    }
+
     /// Serves a queue outside of a shard.
     #[cfg(test)]
     pub(crate) fn serve_for_test(&mut self, now: u64) -> Vec<Effect> {
