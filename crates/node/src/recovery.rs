@@ -413,7 +413,6 @@ impl Node {
                 }
             }
         }
-        let queues = self.shards.table().shard_ids().filter_map(|shard| self.shards.highest_queue_id(shard));
-        queues.max().map_or(0, metadata::index_of)
+        self.shards.table().shard_ids().filter_map(|shard| self.shards.last_declaration(shard)).max().unwrap_or(0)
     }
 }

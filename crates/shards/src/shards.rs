@@ -115,9 +115,13 @@ impl Shards {
         self.with_replica(id, |replica| replica.state().stored_bytes())
     }
 
-    /// The highest ID of a queue in this node's replica of a shard. A deleted queue counts until the log has dropped it.
-    pub fn highest_queue_id(&self, id: ShardId) -> Option<QueueId> {
-        self.with_replica(id, |replica| replica.state().queues.logged_queues().map(|(queue, _)| queue).max())?
+    /// The highest metadata index that declared a queue in this node's replica of a shard. A deleted queue counts until the log has
+    /// dropped it.
+    pub fn last_declaration(&self, id: ShardId) -> Option<u64> {
+        // The IDs of streams and delay queues have further bits, so IDs do not ascend with their declarations.
+        self.with_replica(id, |replica| {
+            replica.state().queues.logged_queues().map(|(queue, _)| metadata::index_of(queue)).max()
+        })?
     }
 
     /// Whether this node is to store a shard again whose previous replica it has not deleted yet. Backups must then release their files.

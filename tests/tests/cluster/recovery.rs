@@ -13,6 +13,7 @@ use warrenmq_tests::node::binary;
 use warrenmq_tests::{Node, Setup, Starting, Wire, With, eventually};
 
 use crate::catch_up_and_repair as backlog;
+use crate::stale_decisions::Roles;
 
 /// Publishes confirmed messages to a durable queue.
 #[track_caller]
@@ -32,11 +33,17 @@ fn data_dir(cluster: &Cluster, number: usize) -> &Path {
 /// Waits until the first node's log has the address of the second.
 #[track_caller]
 fn await_recorded_address(cluster: &Cluster) {
-    eventually("the log has the address", || {
-        let log = std::fs::File::open(data_dir(cluster, 0).join("log/00000000000000000001.log")).expect("a log file");
+    await_logged(cluster, 0, cluster.address(1));
+}
+
+#[track_caller]
+fn await_logged(cluster: &Cluster, number: usize, text: &str) {
+    eventually("the log has the text", || {
+        let log =
+            std::fs::File::open(data_dir(cluster, number).join("log/00000000000000000001.log")).expect("a log file");
         let mut bytes = Vec::new();
         log.take(4 << 20).read_to_end(&mut bytes).expect("the log is readable");
-        String::from_utf8_lossy(&bytes).contains(cluster.address(1))
+        String::from_utf8_lossy(&bytes).contains(text)
     });
 }
 
@@ -356,6 +363,29 @@ fn a_selection_from_before_a_recovery_is_refused() {
     let (_, error) =
         cluster.node(0).ctl_fails(&["delete_messages", "orders", "--sequences", "0", "--generation", generation]);
     assert!(error.contains("browse it again"), "{error}");
+}
+
+#[test]
+fn a_new_queue_has_no_messages_of_a_queue_whose_declaration_the_survivor_has_missed() {
+    /// A reused ID has an effect only on the same shard.
+    const QUEUES: usize = 120;
+    // The long election timeout keeps the leaders in place.
+    let (mut cluster, links) = Cluster::start_with_proxies("cluster.election_timeout = 10000\n", |_| {});
+    cluster.is_whole();
+    let Roles { owner: survivor, far, near } = Roles::of(&cluster);
+    // The ID of a stream is higher than those of all later queues.
+    fill(cluster.node(survivor), "events", "stream", 1);
+    links.block(&[(far, survivor)]);
+    (0..QUEUES).for_each(|number| fill(cluster.node(near), &format!("lost{number}"), "classic", 1));
+    await_logged(&cluster, survivor, &format!("lost{}", QUEUES - 1));
+    [survivor, near, far].into_iter().for_each(|number| cluster.kill(number));
+
+    assert_recovers(&cluster, data_dir(&cluster, survivor));
+    let recovered = Node::start_as(cluster.setup(survivor).clone());
+    for queue in (0..QUEUES).map(|number| format!("new{number}")) {
+        fill(&recovered, &queue, "classic", 1);
+        assert_eq!(Wire::open(&recovered).ready(&queue), 1, "{queue}");
+    }
 }
 
 #[test]
