@@ -125,3 +125,20 @@ fn a_copy_does_not_take_the_place_of_its_connected_original() {
     assert!(refusal.reason().contains("a copy of the data directory of a running member"), "{}", refusal.reason());
     assert!(!refusal.reason().contains("empty data directory"), "{}", refusal.reason());
 }
+
+#[test]
+fn members_whose_node_lists_name_no_other_member_are_not_taken_for_copies() {
+    let mut cluster = Cluster::start();
+    for (number, name) in [(3, "d"), (4, "e")] {
+        crate::scaling::join(&mut cluster, name, "", 0);
+        let (own, absent) = (cluster.address(number).to_owned(), free_address());
+        cluster.configure(number, &format!("cluster_formation.classic_config.nodes.1 = {name}={own}"));
+        cluster.configure(number, &format!("cluster_formation.classic_config.nodes.2 = other-{name}={absent}"));
+    }
+    eventually("all nodes have all data", || cluster.status(0).matches("has all data").count() == 5);
+    (3..5).for_each(|number| cluster.stop(number));
+    cluster.start_missing();
+    eventually("the two nodes are connected", || {
+        (3..5).all(|number| cluster.status(number).contains("Running Nodes\n\na\nb\nc\nd\ne\n"))
+    });
+}

@@ -70,9 +70,18 @@ struct AddressOverrides {
     awaited_replacements: BTreeMap<Box<str>, Box<str>>,
     /// The stored addresses to which this run does not connect. The set only grows, because the members are renamed one at a time.
     superseded: BTreeSet<Box<str>>,
+    /// The stored addresses that are avoided only until the metadata has this node's current record. A node that has joined a cluster
+    /// outside its node list cannot be told from a copy before that.
+    suspended: BTreeSet<Box<str>>,
     /// The node lists that peers have sent while this node had no metadata. Only the metadata leader can admit it, and its own list may
     /// lack that node.
     introductions: BTreeMap<MemberId, Contacts>,
+}
+
+impl AddressOverrides {
+    fn avoids(&self, address: &str) -> bool {
+        self.superseded.contains(address) || self.suspended.contains(address)
+    }
 }
 
 /// This node's membership of its cluster.
@@ -123,10 +132,10 @@ impl Membership {
         let formation = StoredFormation::load(peers.settings(), peers.node_id(), snapshots.clone())?;
         // A joining node has not moved. It knows its cluster only by its contacts.
         let contacts = if groups.has_entries(durable::METADATA) { formation.contacts() } else { Vec::new() };
-        let superseded = superseded_addresses(peers.settings(), &contacts);
+        let suspended = superseded_addresses(peers.settings(), &contacts);
         Ok(Self {
             formation,
-            addresses: RwLock::new(AddressOverrides { superseded, ..AddressOverrides::default() }),
+            addresses: RwLock::new(AddressOverrides { suspended, ..AddressOverrides::default() }),
             restart_guard: RestartGuard::new(Arc::clone(&groups), store),
             peers,
             groups,
@@ -201,13 +210,20 @@ impl Membership {
     /// Takes the members and the removed members from the applied metadata.
     pub fn set_nodes(&self, nodes: &BTreeMap<u64, NodeRecord>, removed: &BTreeSet<u64>) {
         let me = self.peers.me().raw();
-        if nodes.get(&me) != Some(&self.peers.own_record()) {
+        if nodes.get(&me) == Some(&self.peers.own_record()) {
+            self.addresses.write().suspended.clear();
+        } else {
             let others = nodes.iter().filter(|(member, _)| **member != me);
             let others = others.map(|(_, node)| (node.name.clone(), node.address.clone())).collect();
             let superseded = superseded_addresses(self.peers.settings(), &others);
-            // This node's original can be running at its former address.
-            let former = nodes.get(&me).filter(|_| !superseded.is_empty()).map(|node| node.address.clone());
-            self.addresses.write().superseded.extend(superseded.into_iter().chain(former));
+            let mut addresses = self.addresses.write();
+            match nodes.get(&me) {
+                // This node's original can be running at its former address.
+                Some(former) if !superseded.is_empty() => {
+                    addresses.superseded.extend(superseded.into_iter().chain([former.address.clone()]));
+                }
+                _ => addresses.suspended.extend(superseded),
+            }
         }
         self.peers.set_members(nodes, &self.leaving_among(removed));
         self.addresses
@@ -246,8 +262,8 @@ impl Membership {
         if self.peers.now() < REPLACEMENT_TIMEOUT {
             neighbours.extend(self.addresses.read().awaited_replacements.clone());
         }
-        let superseded = &self.addresses.read().superseded;
-        neighbours.retain(|_, address| !address.is_empty() && !superseded.contains(address));
+        let overrides = self.addresses.read();
+        neighbours.retain(|_, address| !address.is_empty() && !overrides.avoids(address));
         // A configured address overrides the one that a node announces.
         let configured = self.peers.settings().peers.iter();
         neighbours.extend(configured.map(|(name, address)| (name.as_str().into(), address.as_str().into())));
@@ -270,8 +286,8 @@ impl Membership {
             let namesakes = members.iter().filter(|(_, node)| has_namesake(node));
             nodes.extend(namesakes.filter_map(|(raw, node)| Some((MemberId::from_raw(*raw)?, node.clone()))));
         }
-        let superseded = &self.addresses.read().superseded;
-        let is_usable = |node: &NodeRecord| !node.address.is_empty() && !superseded.contains(&node.address);
+        let overrides = self.addresses.read();
+        let is_usable = |node: &NodeRecord| !node.address.is_empty() && !overrides.avoids(&node.address);
         nodes.retain(|id, node| *id != me && node.address != own.address && is_usable(node));
         nodes
     }
@@ -297,7 +313,7 @@ impl Membership {
 
     /// Whether the configured node list has replaced this stored address.
     pub fn is_superseded(&self, address: &str) -> bool {
-        self.addresses.read().superseded.contains(address)
+        self.addresses.read().avoids(address)
     }
 
     /// The number of running nodes, including this one, that have not received the cluster's metadata. They cannot vote.
