@@ -129,16 +129,26 @@ fn a_copy_does_not_take_the_place_of_its_connected_original() {
 #[test]
 fn members_whose_node_lists_name_no_other_member_are_not_taken_for_copies() {
     let mut cluster = Cluster::start();
-    for (number, name) in [(3, "d"), (4, "e")] {
-        crate::scaling::join(&mut cluster, name, "", 0);
+    // A list gives the node the listed name, so the names need their host from the start.
+    let joined = [(3, "d@one"), (4, "e@two")];
+    joined.into_iter().for_each(|(number, name)| crate::scaling::join(&mut cluster, name, "", number - 1));
+    let is_complete = |cluster: &Cluster| cluster.status(0).matches("has all data").count() == 5;
+    eventually("all nodes have all data", || is_complete(&cluster));
+    // Each of the two has then joined through the other, as after a failback.
+    for command in [&["stop_app"][..], &["reset"], &["join_cluster", cluster.address(4)], &["start_app"]] {
+        cluster.node(3).ctl_ok(command);
+    }
+    for (number, name) in joined {
         let (own, absent) = (cluster.address(number).to_owned(), free_address());
         cluster.configure(number, &format!("cluster_formation.classic_config.nodes.1 = {name}={own}"));
         cluster.configure(number, &format!("cluster_formation.classic_config.nodes.2 = other-{name}={absent}"));
     }
-    eventually("all nodes have all data", || cluster.status(0).matches("has all data").count() == 5);
+    eventually("all nodes have all data again", || is_complete(&cluster));
     (3..5).for_each(|number| cluster.stop(number));
     cluster.start_missing();
-    eventually("the two nodes are connected", || {
-        (3..5).all(|number| cluster.status(number).contains("Running Nodes\n\na\nb\nc\nd\ne\n"))
-    });
+    let running = |number| {
+        let status = cluster.status(number);
+        status.split_once("Running Nodes\n\n").map(|(_, rest)| rest.lines().take_while(|line| !line.is_empty()).count())
+    };
+    eventually("the two nodes are connected", || [3, 4].map(running) == [Some(5); 2]);
 }
