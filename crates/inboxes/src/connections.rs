@@ -56,6 +56,11 @@ impl Connections {
         self.handles.lock().remove(&connection.0);
     }
 
+    /// Whether one of this node's connections has ended, or has released its channels and exclusive queues.
+    pub fn is_released(&self, connection: ConnectionId) -> bool {
+        self.handles.lock().get(&connection.0).is_none_or(|handle| handle.is_released.load(Ordering::SeqCst))
+    }
+
     /// The open connections. No connection or channel opens or closes while the guard lives.
     pub fn open(&self) -> MutexGuard<'_, OpenConnections> {
         self.open.lock()

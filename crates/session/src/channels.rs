@@ -16,6 +16,8 @@ use crate::request::{BindingSpec, DeleteQueueSpec, ExchangeSpec, QueueSpec};
 pub(crate) struct QueueDeclaration {
     pub(crate) spec: QueueSpec,
     pub(crate) is_server_named: bool,
+    /// The declaration has already waited for the deletion of an exclusive queue of its name.
+    pub(crate) has_awaited_deletion: bool,
 }
 
 /// A request that waits for a shard or the metadata store. The variants that hold a whole request repeat it if the queue was

@@ -7,6 +7,7 @@ use std::time::Duration;
 use amq_protocol::protocol::{AMQPClass, BasicProperties, basic, channel, confirm, connection, queue};
 use warrenmq_tests::bytes::{method_bytes, publish_bytes};
 use warrenmq_tests::cluster::Cluster;
+use warrenmq_tests::disk_faults::DiskFaults;
 use warrenmq_tests::methods::{
     ack, channel_close, connection_close, consume, get, nack, publish, queue_bind, queue_declare,
 };
@@ -176,4 +177,22 @@ fn an_exclusive_queue_ends_with_a_connection_that_closes_during_the_declare() {
         }
         eventually("no queue is left", || node.ctl_ok(&["list_queues", "-s", "name"]).trim().is_empty());
     }
+}
+
+#[test]
+fn a_declaration_waits_for_the_deletion_of_the_exclusive_queue_of_a_failed_connection() {
+    let Some(faults) = DiskFaults::new() else { return };
+    let cluster = Cluster::start_as("", |_, setup| faults.attach(setup));
+    cluster.is_whole();
+    let declare = || queue_declare("mine").with(|m| m.exclusive = true);
+    let (mut first, mut second) = (Wire::open(cluster.node(0)), Wire::open(cluster.node(0)));
+    first.call(declare());
+    // Slow syncs keep the deletion pending.
+    faults.delay_syncs(200);
+    first.send_frame(9, 1, &[]);
+    let _: connection::Close = first.expect_on(0);
+
+    second.call(declare());
+    second.publish("", "mine", "new");
+    assert_eq!(second.get("mine").expect("the message").text(), "new");
 }

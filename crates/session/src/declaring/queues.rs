@@ -7,7 +7,7 @@ use inboxes::names;
 use metadata::{ClusterOp, DeclareQueue, Happened};
 use queue::{Counts, Op, QueueId};
 use topology::auth::{Permission, Resource, Tag};
-use topology::{Declared, QueueDeclare, QueueKind, QueueRecord, strip_crlf};
+use topology::{Declared, QueueDeclare, QueueKind, QueueLocation, QueueRecord, strip_crlf};
 
 use super::authorize_creation;
 use crate::channels::{Pending, QueueDeclaration};
@@ -28,7 +28,7 @@ pub(crate) fn authorize(cx: &Context, permissions: &mut Permissions, mut spec: Q
     spec.name = Name::new(&strip_crlf(&spec.name))?;
     if spec.mode != DeclareMode::Create {
         permissions.check_any(cx, Resource::Queue(&spec.name), MethodId::QUEUE_DECLARE)?;
-        return Ok(QueueDeclaration { spec, is_server_named: false });
+        return Ok(QueueDeclaration { spec, is_server_named: false, has_awaited_deletion: false });
     }
     let is_server_named = spec.name.is_empty();
     if is_server_named {
@@ -41,7 +41,7 @@ pub(crate) fn authorize(cx: &Context, permissions: &mut Permissions, mut spec: Q
     if is_server_named && matches!(authorized, Err(Error::Retry(_))) {
         permissions.keep_generated_name(&spec.name);
     }
-    authorized.map(|()| QueueDeclaration { spec, is_server_named })
+    authorized.map(|()| QueueDeclaration { spec, is_server_named, has_awaited_deletion: false })
 }
 
 /// Whether the declaration has the [`MOVES_HERE`] argument, which requires the `impersonator` tag.
@@ -73,7 +73,21 @@ fn add_default_type(cx: &Context, spec: &mut QueueSpec) {
     spec.arguments.insert(QUEUE_TYPE.into(), AMQPValue::LongString(existing.unwrap_or(default).into()));
 }
 
-pub(crate) fn declare(cx: &mut Context, channel: u16, declaration: Box<QueueDeclaration>) -> Result<(), Refusal> {
+/// Whether this is an exclusive queue of this node whose connection has ended. The metadata task then has its deletion.
+fn is_abandoned(cx: &Context, name: &str) -> bool {
+    let topology = cx.vhost().read();
+    let local = topology.find_queue(name).filter(|record| matches!(record.location, QueueLocation::LocalMemory(_)));
+    let owner = local.and_then(|record| record.exclusive_owner);
+    drop(topology);
+    owner.is_some_and(|owner| cx.node.connections().is_released(owner))
+}
+
+pub(crate) fn declare(cx: &mut Context, channel: u16, mut declaration: Box<QueueDeclaration>) -> Result<(), Refusal> {
+    if !declaration.has_awaited_deletion && is_abandoned(cx, &declaration.spec.name) {
+        declaration.has_awaited_deletion = true;
+        cx.await_metadata(channel, Pending::RedeclareQueue(declaration));
+        return Ok(());
+    }
     let spec = &declaration.spec;
     let owner = || cx.vhost().read().find_queue(&spec.name)?.exclusive_owner;
     let request = QueueDeclare {
