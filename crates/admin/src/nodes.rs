@@ -323,12 +323,12 @@ impl Admin {
         rows
     }
 
-    /// The durable queues whose names match and that nobody leads: a line for each. `vhost`: in this one, else in all. While some have none,
-    /// they get time to elect one.
+    /// Returns the virtual host and a description of each matching durable queue that has no leader. Without `vhost`, it searches all
+    /// virtual hosts. It first waits for running elections.
     ///
     /// # Errors
-    /// No virtual host, or no pattern.
-    pub async fn leaderless(&self, vhost: Option<&str>, pattern: &str) -> Result<Vec<String>, AdminError> {
+    /// The virtual host does not exist, or the pattern is invalid.
+    pub async fn leaderless(&self, vhost: Option<&str>, pattern: &str) -> Result<Vec<(String, String)>, AdminError> {
         let deadline = Instant::now() + ELECTION_PATIENCE;
         loop {
             let lines = self.leaderless_now(vhost, pattern)?;
@@ -339,8 +339,9 @@ impl Admin {
         }
     }
 
-    fn leaderless_now(&self, vhost: Option<&str>, pattern: &str) -> Result<Vec<String>, AdminError> {
-        let pattern = Pattern::new(pattern).map_err(|error| AdminError::Invalid(error.to_string()))?;
+    fn leaderless_now(&self, vhost: Option<&str>, pattern: &str) -> Result<Vec<(String, String)>, AdminError> {
+        // As in a policy, an empty pattern matches all names.
+        let pattern = Pattern::of_policy(pattern).map_err(|error| AdminError::Invalid(error.to_string()))?;
         let vhosts = match vhost {
             Some(name) => vec![self.node.vhost(name).ok_or_else(|| AdminError::NoSuchVhost(name.to_owned()))?],
             None => self.node.directory().vhosts(),
@@ -355,9 +356,10 @@ impl Admin {
             let queues = topology.queues().filter(|record| record.durable && pattern.matches(&record.name));
             let line = |record: &std::sync::Arc<QueueRecord>| {
                 let (queue, vhost) = (&record.name, vhost.name());
-                format!(
+                let text = format!(
                     "queue '{queue}' in vhost '{vhost}' does not have an elected leader replica or the replica was unresponsive"
-                )
+                );
+                (vhost.to_string(), text)
             };
             let left = MAX_NAMED.saturating_sub(lines.len());
             lines.extend(queues.filter(|record| !is_led(record)).map(line).take(left));

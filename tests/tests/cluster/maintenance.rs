@@ -354,6 +354,24 @@ fn the_quorum_critical_check_lists_queues_as_objects() {
 }
 
 #[test]
+fn health_checks_name_only_the_queues_that_the_user_can_see() {
+    let mut cluster = Cluster::start_with(WITH_API);
+    Wire::open(cluster.node(0)).call(queue_declare("payroll").with(|m| m.durable = true));
+    for tag in ["management", "monitoring"] {
+        let user = serde_json::json!({"password": "secret", "tags": tag});
+        Http::of(cluster.node(0)).done("PUT", &format!("/api/users/{tag}"), &user.to_string());
+    }
+    for (stopped, check) in [(2, "node-is-quorum-critical"), (1, "quorum-queues-without-elected-leaders/all-vhosts")] {
+        cluster.kill(stopped);
+        let ask = |login| Http::of(cluster.node(0)).by(login).ask("GET", &format!("/api/health/checks/{check}"), "");
+        eventually("the check names the queue", || ask("monitoring:secret").body.contains("payroll"));
+        let response = ask("management:secret");
+        assert_eq!((response.status, &response.json()["status"]), (503, &"failed".into()), "{check}");
+        assert!(!response.body.contains("payroll"), "{check}: {}", response.body);
+    }
+}
+
+#[test]
 fn a_plugin_command_for_another_node_does_not_change_the_local_file() {
     let mut cluster = Cluster::start();
     let node = cluster.node(0);

@@ -86,10 +86,12 @@ pub(crate) async fn quorum_critical(call: &mut Call) -> Outcome {
     if call.admin.nodes().len() == 1 {
         return Ok(Answer::Object(json!({"status": "ok", "reason": "single node cluster"})));
     }
-    let endangered = call.admin.endangered_rows().await;
+    let mut endangered = call.admin.endangered_rows().await;
     if endangered.is_empty() {
         return ok();
     }
+    let visible = call.visible_vhosts()?;
+    endangered.retain(|row| row["type"] == "process" || visible.iter().any(|name| row["virtual_host"] == **name));
     failed(
         "There are queues that would lose their quorum if the target node is shut down",
         json!({"queues": endangered}),
@@ -179,7 +181,10 @@ pub(crate) async fn leaders(call: &mut Call) -> Outcome {
     if leaderless.is_empty() {
         return ok();
     }
-    failed("There are leaderless quorum queues", json!({"queues": leaderless}))
+    let visible = call.visible_vhosts()?;
+    let queues: Vec<String> =
+        leaderless.into_iter().filter(|(vhost, _)| visible.contains(vhost)).map(|(_, text)| text).collect();
+    failed("There are leaderless quorum queues", json!({"queues": queues}))
 }
 
 /// The user can open a channel in the virtual host, and the node has a quorum.

@@ -160,7 +160,8 @@ pub(super) async fn answer(app: &App, mut admin: Admin, request: &Request) -> Re
         name if name.contains("permissions") => permissions(&mut admin, request).await,
         "check_for_quorum_queues_without_an_elected_leader" => {
             let vhost = (!request.has("across-all-vhosts")).then(|| request.vhost());
-            Ok(Answer::Value(admin.leaderless(vhost, request.argument(0)?).await?.into()))
+            let queues = admin.leaderless(vhost, request.argument(0)?).await?;
+            Ok(Answer::Value(queues.into_iter().map(|(_, text)| text).collect()))
         }
         "set_cluster_name" => {
             admin.set_global_parameter("cluster_name", &request.argument(0)?.into()).await?;
