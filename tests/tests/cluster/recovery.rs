@@ -382,6 +382,9 @@ fn a_new_queue_has_no_messages_of_a_queue_whose_declaration_the_survivor_has_mis
 
     assert_recovers(&cluster, data_dir(&cluster, survivor));
     let recovered = Node::start_as(cluster.setup(survivor).clone());
+    if recovered.ctl_ok(&["list_queues", "name"]).lines().any(|name| name == "lost0") {
+        return warrenmq_tests::power::skipped("the survivor received the declarations before it was killed");
+    }
     for queue in (0..QUEUES).map(|number| format!("new{number}")) {
         fill(&recovered, &queue, "classic", 1);
         assert_eq!(Wire::open(&recovered).ready(&queue), 1, "{queue}");
