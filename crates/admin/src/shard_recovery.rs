@@ -75,7 +75,7 @@ impl Admin {
             return Err(AdminError::Invalid(format!("there is no shard {shard}; the shards are 0 to {}", count - 1)));
         }
         self.check_metadata_lease().await.map_err(|reason| AdminError::Unavailable(reason.to_string()))?;
-        self.node.peers().require_level(FeatureLevel::PARTIAL_REPLICATION, "recover_shard").map_err(refused)?;
+        self.check_recovery_support(shard).map_err(refused)?;
         if self.node.membership().is_removed() {
             return Err(refused("this node was removed from the cluster. Run the command on a member".to_owned()));
         }
@@ -112,6 +112,24 @@ impl Admin {
         }
         tracing::warn!(%shard, "recovered a shard that had lost its majority. {loss}");
         Ok(format!("Shard {shard} is available again. {loss}"))
+    }
+
+    /// Fails if a node that takes part in the recovery does not know epochs. A removed node that is down takes no part. It would block the
+    /// command indefinitely, because it remains a voter until the shard has a majority again.
+    fn check_recovery_support(&self, shard: ShardId) -> Result<(), String> {
+        let (peers, level) = (self.node.peers(), FeatureLevel::PARTIAL_REPLICATION);
+        if let Some(name) = peers.current_member_below(level) {
+            return Err(format!(
+                "node {name} runs a release that does not support recover_shard, or has not connected yet. Upgrade it. If its disk is \
+                 lost, start an empty node of this release under its name, and repeat the command when that has joined"
+            ));
+        }
+        let mut removed = self.leaving_replicas(shard).into_iter();
+        let Some(node) = removed.find(|node| !peers.peer_supports(*node, level)) else { return Ok(()) };
+        Err(format!(
+            "the removed node {} runs a release that does not support recover_shard. Upgrade it, or stop it and keep its data directory",
+            self.name_of(node)
+        ))
     }
 
     /// Waits until the metadata leader has handled a stored request. Returns the reason if the request had no effect.

@@ -1,7 +1,9 @@
-//! `recover_shard` commands that overlap.
+//! `recover_shard` during another recovery, and during a rolling upgrade.
 
+use serde_json::Value;
+use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::eventually;
-use warrenmq_tests::power::shim;
+use warrenmq_tests::power::{shim, skipped};
 
 use crate::scaling::{
     FACTOR_3, QUEUES, assert_all_have, await_placement, freeze_file, join, make_freezable, names, number_of,
@@ -45,4 +47,56 @@ fn a_second_recovery_is_refused_while_the_founder_of_the_first_is_running() {
     });
     cluster.start_missing();
     assert_all_have(cluster.node(observer), QUEUES, &["first"]);
+}
+
+#[test]
+fn a_shard_is_recovered_after_its_lost_voters_of_an_earlier_release_were_replaced() {
+    let Some(earlier) = std::env::var_os("WARRENMQ_EARLIER_BIN") else {
+        return skipped("no previous release to upgrade from: run `./test previous rust`, or set WARRENMQ_EARLIER_BIN");
+    };
+    let mut cluster = Cluster::start_many(&vec![String::new(); 4], |setup| setup.binary = Some(earlier.clone().into()));
+    let upgrade = |cluster: &mut Cluster, number| {
+        cluster.stop(number);
+        cluster.upgrade(number);
+        cluster.start_one(number);
+        eventually("all nodes have all data", || cluster.status(number).matches("has all data").count() == 4);
+    };
+    // The metadata keeps its majority, because one of the lost nodes is its learner.
+    let mut learners = Vec::new();
+    eventually("the metadata has one learner", || {
+        let status = cluster.node(0).ctl_ok(&["metadata_store_status", "--formatter", "json"]);
+        let rows: Vec<Value> = serde_json::from_str(&status).expect("JSON");
+        let rows = rows.iter().filter(|row| row["Membership"] != "voter");
+        learners = rows.filter_map(|row| row["Node Name"].as_str()).map(number_of).collect();
+        learners.len() == 1
+    });
+    let observer = (learners[0] + 1) % 4;
+    upgrade(&mut cluster, observer);
+    publish_to_all(cluster.node(observer), QUEUES, "first");
+    let lost_shards = |cluster: &Cluster, lost: [usize; 2]| -> Vec<String> {
+        let has_vote = |shard: &Value, node| names(&shard["voters"]).into_iter().any(|name| number_of(name) == node);
+        let all = shards(cluster.node(observer)).into_iter();
+        all.filter(|it| lost.iter().all(|node| has_vote(it, *node))).map(|it| it["shard"].to_string()).collect()
+    };
+    let mut pairs = [1, 2].map(|step| [learners[0], (observer + step) % 4]).into_iter();
+    let lost = pairs.find(|pair| !lost_shards(&cluster, *pair).is_empty()).expect("the learner votes in a shard");
+    upgrade(&mut cluster, (0..4).find(|node| *node != observer && !lost.contains(node)).expect("a fourth node"));
+    let lost_shards = lost_shards(&cluster, lost);
+
+    lost.into_iter().for_each(|node| cluster.lose_disk(node));
+    let mut refusal = String::new();
+    eventually("the command refuses while the lost nodes are members", || {
+        refusal = cluster.node(observer).ctl_fails(&["recover_shard", &lost_shards[0], "--accept-loss"]).1;
+        refusal.contains("does not support recover_shard")
+    });
+    lost.into_iter().for_each(|node| cluster.upgrade(node));
+    cluster.start_missing();
+    for shard in &lost_shards {
+        eventually("the shard is recovered", || {
+            cluster.node(observer).ctl(&["recover_shard", shard, "--accept-loss"]).status.success()
+        });
+    }
+    publish_to_all(cluster.node(observer), QUEUES, "second");
+    assert_all_have(cluster.node(observer), QUEUES, &["first", "second"]);
+    assert!(refusal.contains("start an empty node of this release"), "{refusal}");
 }

@@ -203,7 +203,7 @@ impl ReplicatedMetadata {
         let Some(member) = MemberId::from_raw(member) else { return Ok(()) };
         let (level, stored) = (FeatureLevel::PARTIAL_REPLICATION, &self.placement.stored);
         let is_upgraded = self.peers.peer_supports(member, level);
-        if !(is_upgraded || stored.shards.is_empty() && stored.standbys.is_empty()) {
+        if !self.peers.peer_supports(member, stored.admission_level()) {
             return Err("its release does not support this cluster's shard placement; upgrade it first".to_owned());
         }
         // It could not decode the logs, or would apply policies differently and drop messages.

@@ -32,6 +32,7 @@ impl ReplicatedMetadata {
         let stored = StoredPlacement::read(directory);
         shards::add_shards(&self.shards, stored.shard_count());
         let epochs = stored.shards.iter().map(|(group, record)| (*group, record.epoch)).collect();
+        self.peers.set_admission_level(stored.admission_level());
         membership.set_standbys_and_epochs(&stored.standbys, epochs);
         membership.set_former_members(crate::recovery::former_members(directory));
         if directory.knows_metadata() {

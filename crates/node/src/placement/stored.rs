@@ -7,6 +7,7 @@ use cluster::placement::{Recovery, ShardRecord};
 use cluster::{MAX_EPOCH, MAX_MEMBERS, MemberId};
 use durable::{group_shard, shard_group};
 use metadata::{AdminOp, Directory, PLACEMENT};
+use replication::FeatureLevel;
 use serde_json::{Value, json};
 use storage::GroupId;
 use topology::ShardId;
@@ -105,6 +106,13 @@ impl StoredPlacement {
     pub(crate) fn election_timeouts(&self) -> impl Iterator<Item = (MemberId, Duration)> {
         let all = self.election_timeouts.iter().map(|(member, timeout)| (*member, *timeout));
         all.filter(|(member, _)| !self.standbys.contains(member))
+    }
+
+    /// The lowest feature level with which a node can take part in this placement. A request for a recovery counts, because the planner
+    /// must handle it although the shard's lost voters ran an earlier release.
+    pub(crate) fn admission_level(&self) -> FeatureLevel {
+        let is_unused = self.shards.is_empty() && self.standbys.is_empty() && self.recoveries.is_empty();
+        if is_unused { FeatureLevel::BASE } else { FeatureLevel::PARTIAL_REPLICATION }
     }
 
     /// The number of shards up to the last one with a record.

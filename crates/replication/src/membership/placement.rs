@@ -7,7 +7,7 @@ use std::time::Duration;
 use cluster::placement::{Assignment, Rules};
 use cluster::{ClusterError, Configuration, EpochMembers, GroupStart, MemberId, Position};
 use durable::{METADATA, group_shard, shard_group};
-use inboxes::{FeatureLevel, ShardInput};
+use inboxes::ShardInput;
 use metadata::NodeRecord;
 use storage::{GroupId, Index};
 use tokio::sync::watch;
@@ -76,8 +76,6 @@ impl Membership {
     pub fn set_standbys_and_epochs(&self, standbys: &BTreeSet<MemberId>, epochs: BTreeMap<GroupId, u64>) {
         self.peers.set_standbys(standbys);
         self.groups.with_node(|node, _| node.set_standbys(standbys.clone()));
-        let admits_all = standbys.is_empty() && epochs.is_empty();
-        self.peers.set_admission_level(if admits_all { FeatureLevel::BASE } else { FeatureLevel::PARTIAL_REPLICATION });
         let mut known = self.epochs.lock();
         let is_new = |(group, epoch): &(GroupId, u64)| known.get(group).is_none_or(|known| known < epoch);
         let mut raised: Vec<_> = epochs.into_iter().filter(is_new).collect();

@@ -7,6 +7,7 @@ use cluster::MemberId;
 use inboxes::FeatureLevel;
 use runtime::background;
 
+use super::stored_levels::KnownLevels;
 use super::{PeerState, Peers};
 
 /// The feature levels that apply to the whole cluster. They are read without a lock.
@@ -63,24 +64,38 @@ impl Peers {
 
     /// The name of a member that is not known to have this level, or of a removed one that can still vote and lacks it.
     pub fn member_below(&self, level: FeatureLevel) -> Option<Box<str>> {
-        let current = {
-            let nodes = self.member_records();
-            let known = self.levels.known.read();
-            let mut others = nodes.iter().filter(|(member, _)| **member != self.me.raw());
-            others.find(|(member, _)| known.of(**member) < level).map(|(_, node)| node.name.clone())
-        };
-        current.or_else(|| {
+        self.current_member_below(level).or_else(|| {
             let node = self.leaving_below(level)?;
             let name = self.any_name(node).unwrap_or_else(|| node.to_string());
             Some(format!("{name} (removed, but still a replica)").into())
         })
     }
 
+    /// The name of a member that is not known to have this level. Removed members do not count.
+    pub fn current_member_below(&self, level: FeatureLevel) -> Option<Box<str>> {
+        let nodes = self.member_records();
+        let known = self.levels.known.read();
+        let mut others = nodes.iter().filter(|(member, _)| **member != self.me.raw());
+        others.find(|(member, _)| known.of(**member) < level).map(|(_, node)| node.name.clone())
+    }
+
     /// A removed member that can still vote, and has announced a lower level.
     fn leaving_below(&self, level: FeatureLevel) -> Option<MemberId> {
         let leaving = self.leaving();
         let known = self.levels.known.read();
-        leaving.into_iter().find(|node| known.is_below(node.raw(), level))
+        leaving.into_iter().find(|node| self.is_removed_node_below(&known, node.raw(), level))
+    }
+
+    /// Whether a removed member keeps the cluster below `level`.
+    ///
+    /// An unknown level does not count, because the node may never connect again. It could then block its own replacement. Neither does a
+    /// level that the cluster no longer admits: that node could block the recovery of the shards that it was lost with.
+    fn is_removed_node_below(&self, known: &KnownLevels, node: u64, level: FeatureLevel) -> bool {
+        known.is_below(node, level) && known.of(node) >= self.admission_level()
+    }
+
+    fn admission_level(&self) -> FeatureLevel {
+        FeatureLevel(self.lowest_levels.admission.load(Ordering::Acquire))
     }
 
     /// Checks that every member can apply a change whose `setting` has a duration that does not fit into 32 bits.
@@ -148,7 +163,7 @@ impl Peers {
     }
 
     /// Records the lowest level with which the cluster admits a node, according to the applied metadata.
-    pub(crate) fn set_admission_level(&self, level: FeatureLevel) {
+    pub fn set_admission_level(&self, level: FeatureLevel) {
         if self.lowest_levels.admission.swap(level.0, Ordering::AcqRel) != level.0 {
             self.update_common_level();
         }
@@ -162,14 +177,11 @@ impl Peers {
         let nodes = members.records();
         // The write lock orders concurrent updates.
         let known = self.levels.known.write();
-        let admission_level = FeatureLevel(self.lowest_levels.admission.load(Ordering::Acquire));
-        // An unknown level must not count, because the node may never connect again. It could then block its own replacement.
-        let is_counted =
-            |node: &u64| known.is_below(*node, FeatureLevel::CURRENT) && known.of(*node) >= admission_level;
+        let is_counted = |node: &u64| self.is_removed_node_below(&known, *node, FeatureLevel::CURRENT);
         let leaving = members.leaving().map(MemberId::raw).filter(is_counted);
         let others = nodes.keys().copied().filter(|member| *member != self.me.raw()).chain(leaving);
         let own = if nodes.is_empty() { FeatureLevel::BASE } else { FeatureLevel::CURRENT };
-        let lowest = known.lowest(others, &connected, admission_level).min(own);
+        let lowest = known.lowest(others, &connected, self.admission_level()).min(own);
         self.lowest_levels.common.store(lowest.0, Ordering::Release);
     }
 }
