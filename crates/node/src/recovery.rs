@@ -319,19 +319,23 @@ pub(crate) fn stored_formation(settings: &Settings, snapshots: Snapshots) -> Res
 }
 
 /// Why a former member of a recovered cluster stops.
-pub(crate) fn exclusion_message(this: &str, survivor: &str) -> String {
+pub(crate) fn exclusion_message(this: &str, other: &str) -> String {
     format!(
-        "node {this} is no longer a cluster member: the cluster was recovered from node {survivor} with `warrenmq recover`. This node's data \
+        "node {this} is no longer a cluster member: the cluster of node {other} was recovered with `warrenmq recover`. This node's data \
          is kept, and may contain messages that the cluster lacks. To rejoin, move the data directory away and start this node with an empty one"
     )
 }
 
-/// The names of the members that recoveries have removed.
-pub(crate) fn former_members(directory: &metadata::Directory) -> std::collections::BTreeSet<String> {
-    let parameters = directory.parameters();
-    let records = parameters.of_component(RESTORE).filter(|(_, name, _)| name.starts_with(FORMER_CLUSTER_PREFIX));
-    let names = records.filter_map(|(_, _, record)| record["members"].as_array()).flatten();
-    names.filter_map(|name| Some(name.as_str()?.to_owned())).collect()
+/// The IDs that the cluster had before its recoveries, and the names of the members that these have removed.
+pub(crate) fn former_clusters(directory: &metadata::Directory) -> (Vec<[u8; 16]>, BTreeSet<String>) {
+    let (mut ids, mut members) = (Vec::new(), BTreeSet::new());
+    for (_, name, record) in directory.parameters().of_component(RESTORE) {
+        let Some(digits) = name.strip_prefix(FORMER_CLUSTER_PREFIX) else { continue };
+        ids.extend(u128::from_str_radix(digits, 16).map(u128::to_be_bytes));
+        let names = record["members"].as_array().into_iter().flatten();
+        members.extend(names.filter_map(|name| Some(name.as_str()?.to_owned())));
+    }
+    (ids, members)
 }
 
 impl Node {
@@ -365,8 +369,8 @@ impl Node {
         Ok(())
     }
 
-    /// Replicates the cluster's former IDs, so that every node recognizes the backups from before the recovery. A new record also
-    /// names the `removed` members, whose replacements hand over their data.
+    /// Replicates the cluster's former IDs, so that every node recognizes the backups and nodes from before the recovery. A new record
+    /// also names the `removed` members, whose replacements hand over their data.
     fn record_former_ids(&self, removed: &[&str]) {
         for id in self.membership().formation().former_ids() {
             let name = format!("{FORMER_CLUSTER_PREFIX}{:032x}", u128::from_be_bytes(id));

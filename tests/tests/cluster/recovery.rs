@@ -570,7 +570,21 @@ fn a_renamed_survivor_dismisses_a_former_member() {
     }
     let _survivor = Node::start_as(setup);
     let refusal = Node::try_start(cluster.setup(1).clone()).err().expect("a former member does not start");
-    assert!(refusal.reason().contains("the cluster was recovered from node x"), "{}", refusal.reason());
+    assert!(refusal.reason().contains("the cluster of node x was recovered"), "{}", refusal.reason());
+}
+
+#[test]
+fn a_node_that_has_joined_after_the_recovery_dismisses_a_former_member() {
+    let mut cluster = Cluster::start();
+    cluster.is_whole();
+    (0..3).for_each(|number| cluster.kill(number));
+    assert_recovers(&cluster, data_dir(&cluster, 0));
+    cluster.start_one(0);
+    cluster.lose_disk(1);
+    cluster.start_one(1);
+    cluster.kill(0);
+    let refusal = Node::try_start(cluster.setup(2).clone()).err().expect("a former member does not start");
+    assert!(refusal.reason().contains("the cluster of node b was recovered"), "{}", refusal.reason());
 }
 
 #[test]
@@ -583,7 +597,7 @@ fn a_dismissed_member_does_not_start_while_the_survivor_is_down() {
     assert!(Node::try_start(cluster.setup(1).clone()).is_err());
     cluster.kill(0);
     let refusal = Node::try_start(cluster.setup(1).clone()).err().expect("it remembers the dismissal");
-    assert!(refusal.reason().contains("the cluster was recovered from node a"), "{}", refusal.reason());
+    assert!(refusal.reason().contains("the cluster of node a was recovered"), "{}", refusal.reason());
 }
 
 #[test]
@@ -724,7 +738,7 @@ fn a_former_member_is_refused_and_keeps_its_newer_data() {
     cluster.start_one(0);
     fill(cluster.node(0), "orders", "quorum", 1);
     let refusal = Node::try_start(cluster.setup(1).clone()).err().expect("a former member does not start");
-    assert!(refusal.reason().contains("the cluster was recovered from node a"), "{}", refusal.reason());
+    assert!(refusal.reason().contains("the cluster of node a was recovered"), "{}", refusal.reason());
     // A restart replays the log, which still names the former members.
     cluster.kill(0);
     cluster.start_one(0);

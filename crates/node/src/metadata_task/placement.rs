@@ -34,7 +34,8 @@ impl ReplicatedMetadata {
         let epochs = stored.shards.iter().map(|(group, record)| (*group, record.epoch)).collect();
         self.peers.set_admission_level(stored.admission_level());
         membership.set_standbys_and_epochs(&stored.standbys, epochs);
-        membership.set_former_members(crate::recovery::former_members(directory));
+        let (former_ids, former_members) = crate::recovery::former_clusters(directory);
+        membership.set_former_clusters(former_ids, former_members);
         if directory.knows_metadata() {
             let published = PublishedSettings::read(directory, &self.peers);
             let (zone_tag, own) = (self.placement.zone_tag.1.as_deref(), &self.settings.placement);

@@ -207,8 +207,8 @@ impl Driver {
     ) -> bool {
         // The handshake refuses another cluster before it is authenticated, so a node that looks for its former cluster names none.
         let is_looking = role == Role::Listener && self.membership.is_looking_for_former_cluster();
-        // A recovered node does the same, so that it can tell former members why they are refused.
-        let (own, former_ids) = (self.membership.formation().cluster_id(), self.membership.formation().former_ids());
+        // The members of a recovered cluster do the same, so that they can tell former members why they are refused.
+        let (own, former_ids) = (self.membership.formation().cluster_id(), self.membership.former_cluster_ids());
         // So does a node that another cluster keeps calling, so that it can report the split.
         let expects_caller = !former_ids.is_empty() || self.foreign_callers.lock().expects_caller(self.peers.now());
         let accepts_any = is_looking || role == Role::Listener && expects_caller;
@@ -290,7 +290,7 @@ impl Driver {
         if peer.cluster != [0; 16] || !is_unknown || self.membership.formation().is_forming() {
             return false;
         }
-        // The handshake of a recovered node names no cluster either, but its announcement does.
+        // The handshake of a recovered cluster's member names no cluster either, but its announcement does.
         let node = peer.node;
         let standing = |message| match message {
             NodeMessage::Formation(bytes) => Announcement::decode(&bytes, node).ok().map(|sent| sent.standing),

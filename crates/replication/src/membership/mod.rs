@@ -54,7 +54,7 @@ const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(600);
 pub enum Dismissal {
     /// The named node has reported this node's removal from the cluster.
     Removed(String),
-    /// The named node was recovered without this one.
+    /// The cluster of the named node was recovered without this one.
     Recovered(String),
     /// This node runs as the only voter on a copy of its data directory that predates the other members.
     OutdatedCopy,
@@ -94,6 +94,8 @@ pub struct Membership {
     move_guard: MoveGuard,
     /// The names of the members that a recovery has removed.
     former_members: RwLock<BTreeSet<String>>,
+    /// The IDs that the cluster had before its recoveries, according to the metadata.
+    recorded_former_ids: RwLock<Vec<Id>>,
     addresses: RwLock<AddressOverrides>,
     /// `None` until this node's metadata is current.
     rules: RwLock<Option<Rules>>,
@@ -141,6 +143,7 @@ impl Membership {
             groups,
             move_guard: MoveGuard::default(),
             former_members: RwLock::default(),
+            recorded_former_ids: RwLock::default(),
             rules: RwLock::default(),
             lost: RwLock::default(),
             shard_map: Mutex::default(),
@@ -360,7 +363,7 @@ impl Membership {
         let (from, cluster) = (MemberId::of(node), StoredFormation::announced_cluster(announcement));
         self.peers.update(from, |peer| peer.cluster = cluster);
         // A new node may have met a former member first.
-        if cluster.is_some_and(|cluster| self.formation.former_ids().contains(&cluster)) {
+        if cluster.is_some_and(|cluster| self.former_cluster_ids().contains(&cluster)) {
             self.peers.send(from, &NodeMessage::Forgotten);
         }
         self.formation.receive(node, announcement)
@@ -407,7 +410,7 @@ impl Membership {
     /// Handles another node's notice that this one is not a member.
     pub(crate) fn dismissal_received(&self, from: MemberId) {
         let (name, announced) = self.peers.update(from, |peer| (peer.name.clone(), peer.cluster));
-        // Only a recovered node completes a handshake with a node of another cluster ID.
+        // Only a member of a recovered cluster completes a handshake with a node of another cluster ID.
         let Some(recovered) = announced.filter(|cluster| *cluster != self.formation.cluster_id()) else {
             return self.dismiss_self(Dismissal::Removed(name));
         };
@@ -477,9 +480,18 @@ impl Membership {
         self.addresses.write().awaited_replacements.remove(name);
     }
 
-    /// Sets the names of the members that recoveries have removed.
-    pub fn set_former_members(&self, names: BTreeSet<String>) {
-        *self.former_members.write() = names;
+    /// Sets the IDs that the cluster had before its recoveries, and the names of the members that these have removed.
+    pub fn set_former_clusters(&self, ids: Vec<Id>, members: BTreeSet<String>) {
+        *self.recorded_former_ids.write() = ids;
+        *self.former_members.write() = members;
+    }
+
+    /// The cluster IDs of the nodes that must be dismissed. Every member knows them, because the recovered node can leave the cluster or
+    /// lose its disk before those nodes return.
+    pub(crate) fn former_cluster_ids(&self) -> Vec<Id> {
+        let (own, mut ids) = (self.formation.cluster_id(), self.formation.former_ids());
+        ids.extend(self.recorded_former_ids.read().iter().filter(|id| **id != own));
+        ids
     }
 
     /// Completes a recovery. The metadata must list no other member. `former_neighbours` are the [`Self::neighbours`] from before.
