@@ -314,7 +314,8 @@ fn check(copy: &LocalCopy, running: &[RunningNode]) -> anyhow::Result<()> {
     ensure!(
         copy.missing_queues.is_none() && is_voter && !is_replacing || !copy.groups.first().is_some_and(has_majority),
         "this node and the running members are a majority of the metadata voters, so only some shards need a recovery. Start this \
-         node, and run `rabbitmq-queues recover_shard` for each shard that `problems` lists"
+         node, and run `rabbitmq-queues recover_shard` for each shard that `problems` lists. If corruption prevents the start, see \
+         \"A last replica on a corrupt node\" in docs/scaling.md"
     );
     Ok(())
 }
