@@ -88,8 +88,9 @@ pub async fn repair(
                 "its segments and streams were quarantined, because the other nodes could not verify their history";
             return rejoin.commit(file, format!("{detail}; {note}")).map(|quarantine| (quarantine, false));
         }
-        for shard in ShardId::all(settings.durable_shards) {
-            shards::replica_snapshot::checkpoint_streams(&DiskFs, dir, &rejoin.staging_dir(), shard)?;
+        for shard in ShardId::all(cluster.shard_count()) {
+            let is_added = shard.0 >= settings.durable_shards;
+            shards::replica_snapshot::checkpoint_for_repair(&DiskFs, dir, &rejoin.staging_dir(), shard, is_added)?;
         }
         rejoin.commit(file, detail).map(|quarantine| (quarantine, true))
     };

@@ -134,18 +134,27 @@ pub(crate) fn decode_parts(bytes: &[u8]) -> Option<(StreamStates, Runs, u64, Vec
 /// Writes a catch-up checkpoint to the directory `to` with the stream positions of a shard in the directory `from`. A replica that
 /// starts without a snapshot then keeps the chunks before these positions. It fetches the streams that have no readable position.
 ///
+/// An added shard gets a checkpoint even without streams. The start would otherwise open no replica for it, and delete its segments.
+///
 /// # Errors
 /// The checkpoint cannot be written.
-pub fn checkpoint_streams(fs: &dyn FileSystem, from: &Path, to: &Path, shard_id: ShardId) -> Result<(), StorageError> {
+pub fn checkpoint_for_repair(
+    fs: &dyn FileSystem,
+    from: &Path,
+    to: &Path,
+    shard_id: ShardId,
+    is_added: bool,
+) -> Result<(), StorageError> {
     // The positions have their own checksum, so they survive corruption in the rest of a snapshot.
     let read = |path: PathBuf| Some(split_states(&storage::read_checksummed(fs, &path).ok()?)?.0);
     let files = [path(from, shard_id), checkpoint_path(from, shard_id)];
     let positions: BTreeMap<QueueId, State> = files.into_iter().filter_map(read).flatten().collect();
-    if positions.is_empty() {
+    if !positions.is_empty() {
+        // The reused streams still lack what an incomplete catch-up has deleted.
+        EarlyDeletions::load(fs, from, shard_id)?.copy_to(fs, to, shard_id)?;
+    } else if !is_added {
         return Ok(());
     }
-    // The reused streams still lack what an incomplete catch-up has deleted.
-    EarlyDeletions::load(fs, from, shard_id)?.copy_to(fs, to, shard_id)?;
     let bytes = prepend_states(&positions.into_iter().collect(), Vec::new());
     snapshot::store_at(fs, to, &checkpoint_path(to, shard_id), &bytes)
 }
@@ -156,11 +165,13 @@ pub fn applied_index(fs: &dyn FileSystem, dir: &Path, shard_id: ShardId) -> Opti
     decode_parts(&storage::read_checksummed(fs, &path(dir, shard_id)).ok()?).map(|(_, _, applied, _)| applied)
 }
 
-/// Whether the log or a snapshot has any state of a shard, which can be a tombstone.
+/// Whether the log or a snapshot has any state of a shard, which can be a tombstone, or a repair has kept its messages.
 pub fn has_stored_state(store: &Store, shard_id: ShardId) -> bool {
-    let has_snapshot =
-        || store.fs().open(&path(store.dir(), shard_id)).err().is_none_or(|it| storage::is_read_error(&it));
-    store.log().status(shard_group(shard_id)).is_some() || has_snapshot()
+    let exists = |file: PathBuf| store.fs().open(&file).err().is_none_or(|it| storage::is_read_error(&it));
+    store.log().status(shard_group(shard_id)).is_some()
+        || exists(path(store.dir(), shard_id))
+        // Without a repair, the node can be a founder of the cluster, and would bootstrap the shard's group again.
+        || exists(checkpoint_path(store.dir(), shard_id)) && durable::is_repairing(store.dir())
 }
 
 /// The number of shards that a data directory knows of: the `initial` ones, and the added ones up to the last that it stores.

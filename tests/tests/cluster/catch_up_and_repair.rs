@@ -12,6 +12,7 @@ use warrenmq_tests::methods::{ack, consume, publish, qos, queue_declare, table, 
 use warrenmq_tests::{Node, Setup, Wire, With, eventually, eventually_within};
 
 use crate::one_history::copy;
+use crate::scaling::await_added_shards;
 
 /// Compaction starts after a few megabytes, and messages are delivered from disk. Only the command scrubs.
 pub(crate) const CONFIG: &str = "message_log.file_size = 1MiB\nmessage_log.budget = 2MiB\nbody_budget.absolute = 0\nscrub.interval = 0\n\
@@ -276,6 +277,35 @@ fn a_corrupt_log_is_repaired_at_startup_without_fetching_intact_data() {
     cluster.start_missing();
     assert!(!cluster.node(2).log().contains("found corruption"), "{}", cluster.node(2).log());
     assert_is_complete_source(&mut cluster, 2, COUNT);
+}
+
+#[test]
+fn a_repair_keeps_the_segments_and_streams_of_added_shards() {
+    const SHARDS: usize = 24;
+    const COUNT: usize = 60;
+    let mut cluster =
+        Cluster::start_with(&format!("{CONFIG}cluster.shards = {SHARDS}\nqueue_leader_locator = balanced\n"));
+    await_added_shards(cluster.node(0), SHARDS);
+    let mut client = Wire::open(cluster.node(0));
+    // Some shards get only queues, and others only streams.
+    let names: Vec<String> = (0..SHARDS).map(|number| format!("q{number}")).collect();
+    for (name, kind) in names.iter().zip(["quorum", "stream"].into_iter().cycle()) {
+        client.call(
+            queue_declare(name).with(|m| (m.durable, m.arguments) = (true, table([("x-queue-type", text(kind))]))),
+        );
+    }
+    client.call(confirm::Select::default());
+    for number in 0..COUNT {
+        names.iter().for_each(|name| _ = client.publish("", name, body(number)));
+        client.all_confirmed((number * SHARDS + 1) as u64..=((number + 1) * SHARDS) as u64);
+    }
+    cluster.is_whole();
+    await_compaction(cluster.node(2));
+    restart_with_corruption(&mut cluster, |dir| flip(&newest_log_file(dir), 20));
+    // The queues of the added shards hold about a quarter of the messages, and so do their streams.
+    let received = metric(cluster.node(2), "warrenmq_catch_up_received_bytes_total");
+    assert!(received < SHARDS * COUNT * BODY_BYTES / 8, "{received} bytes");
+    assert!(scrub(cluster.node(2)).contains("Corruption repaired: 0. Not repaired: 0"));
 }
 
 #[test]

@@ -50,7 +50,7 @@ fn await_leaders(node: &Node, count: usize) {
 
 /// Waits until an added shard takes queues. Its record then names no founders.
 #[track_caller]
-fn await_added_shards(node: &Node, count: usize) {
+pub(crate) fn await_added_shards(node: &Node, count: usize) {
     await_leaders(node, count);
     let (mut client, mut probes) = (Wire::open(node), 0..);
     eventually("added shards take new queues", || {

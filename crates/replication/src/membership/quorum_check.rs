@@ -30,6 +30,7 @@ use storage::{GroupId, Snapshots, StorageError};
 use tokio::io::AsyncReadExt as _;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
+use topology::ShardId;
 
 use super::ShardMap;
 use super::invitation::{Caller, asked_to_join};
@@ -104,9 +105,16 @@ pub struct HealthyCluster {
     superseded: Vec<GroupId>,
     verified: Vec<GroupId>,
     has_replaced_shard: bool,
+    shard_count: u32,
 }
 
 impl HealthyCluster {
+    /// The number of shards, including the added ones.
+    #[must_use]
+    pub fn shard_count(&self) -> u32 {
+        self.shard_count
+    }
+
     /// The groups in which the member's last entries may have been committed, although the leader lacks them.
     #[must_use]
     pub fn superseded_groups(&self) -> &[GroupId] {
@@ -269,7 +277,8 @@ impl QuorumCheck {
             return Err(QuorumError::Diverged);
         }
         let reported = groups.last().and_then(|last| last.checked_sub(SHARD_COUNT_FLAG)).unwrap_or(0);
-        if !(0..=durable_shards.max(reported)).all(|group| groups.contains(&group)) {
+        let shard_count = durable_shards.max(reported).min(ShardId::MAX_COUNT);
+        if !(0..=shard_count).all(|group| groups.contains(&group)) {
             return Err(QuorumError::NoQuorum);
         }
         // Without a restart, no peer can have lost an entry that it has acknowledged.
@@ -280,7 +289,7 @@ impl QuorumCheck {
             groups.range(VERIFIED_FLAG..CONNECTED_MARK).map(|group| GroupId(group - VERIFIED_FLAG)).collect();
         let has_replaced_shard = groups.range(REPLACED_FLAG..VERIFIED_FLAG).next().is_some();
         let contacts = self.addresses.clone().into_iter().collect();
-        Ok(HealthyCluster { id, contacts, superseded, verified, has_replaced_shard })
+        Ok(HealthyCluster { id, contacts, superseded, verified, has_replaced_shard, shard_count })
     }
 }
 
