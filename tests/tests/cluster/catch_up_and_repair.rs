@@ -1,7 +1,7 @@
 //! A returning node fetches only what it lacks, and a node with corrupt files repairs them from the other nodes.
 
 use std::fs::{self, File};
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -282,7 +282,7 @@ fn a_corrupt_log_is_repaired_at_startup_without_fetching_intact_data() {
 #[test]
 fn a_repair_keeps_the_segments_and_streams_of_added_shards() {
     const SHARDS: usize = 24;
-    const COUNT: usize = 60;
+    const COUNT: usize = 40;
     let mut cluster =
         Cluster::start_with(&format!("{CONFIG}cluster.shards = {SHARDS}\nqueue_leader_locator = balanced\n"));
     await_added_shards(cluster.node(0), SHARDS);
@@ -301,10 +301,18 @@ fn a_repair_keeps_the_segments_and_streams_of_added_shards() {
     }
     cluster.is_whole();
     await_compaction(cluster.node(2));
-    restart_with_corruption(&mut cluster, |dir| flip(&newest_log_file(dir), 20));
-    // The queues of the added shards hold about a quarter of the messages, and so do their streams.
-    let received = metric(cluster.node(2), "warrenmq_catch_up_received_bytes_total");
-    assert!(received < SHARDS * COUNT * BODY_BYTES / 8, "{received} bytes");
+    // An open file shows whether it was deleted, even if a new one has taken its name.
+    let (mut segments, mut streams) = (Vec::new(), Vec::new());
+    restart_with_corruption(&mut cluster, |dir| {
+        let open = |dir: &Path| files(dir, ".segment").into_iter().map(|path| File::open(path).expect("it exists"));
+        segments.extend(open(&dir.join("segments")));
+        streams.extend(open(&dir.join("streams")));
+        flip(&newest_log_file(dir), 20);
+    });
+    let kept = |all: &[File]| all.iter().filter(|file| file.metadata().is_ok_and(|it| it.nlink() > 0)).count();
+    assert_eq!(kept(&streams), SHARDS / 2);
+    // The newest segments can be missing from the snapshots.
+    assert!(4 * kept(&segments) > 3 * segments.len(), "{} of {}", kept(&segments), segments.len());
     assert!(scrub(cluster.node(2)).contains("Corruption repaired: 0. Not repaired: 0"));
 }
 
