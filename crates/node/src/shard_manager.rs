@@ -12,13 +12,18 @@ use topology::ShardId;
 
 /// The delay before a manager repeats a step that had to wait.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a repaired node keeps the files of an unassigned shard while no shard is moving to it. The planner needs a few seconds to
+/// assign shards to the new member. Without a limit, these files could take the disk space that a move waits for.
+const KEEP_REPAIRED_FILES_FOR: Duration = Duration::from_secs(20);
 
 /// Starts a manager for each shard, including those that are added later. The node must have opened its groups.
 pub(crate) async fn manage_shards(shards: Arc<Shards>) {
     let (mut changes, mut managed) = (shards.membership().watch_placement(), 0);
+    let is_repaired = durable::is_repairing(shards.store().dir());
     loop {
         for shard in shards.table().shard_ids().skip(managed) {
-            abort_on_panic::spawn(ShardManager { shards: Arc::clone(&shards), shard }.run());
+            let manager = ShardManager { shards: Arc::clone(&shards), shard, is_repaired, idle_since: None };
+            abort_on_panic::spawn(manager.run());
             managed += 1;
         }
         if changes.changed().await.is_err() {
@@ -31,6 +36,10 @@ pub(crate) async fn manage_shards(shards: Arc<Shards>) {
 struct ShardManager {
     shards: Arc<Shards>,
     shard: ShardId,
+    /// This node has started as a new member after a repair, and can have the shard's segments and streams.
+    is_repaired: bool,
+    /// Since when no shard has been moving to this repaired node, on its clock.
+    idle_since: Option<Duration>,
 }
 
 /// What the local replica needs next.
@@ -49,10 +58,11 @@ enum Step {
 
 impl ShardManager {
     /// Runs until the node exits.
-    async fn run(self) {
+    async fn run(mut self) {
         let mut changes = self.shards.membership().watch_placement();
         loop {
             match self.next_step() {
+                Some(Step::Close) if self.awaits_assignment() => tokio::time::sleep(RETRY_INTERVAL).await,
                 Some(step) => match self.execute(step).await {
                     Ok(true) => {}
                     Ok(false) => tokio::time::sleep(RETRY_INTERVAL).await,
@@ -87,6 +97,23 @@ impl ShardManager {
         }
     }
 
+    /// Whether the replica is empty, apart from the files that a repair at startup has kept. They can have the only intact copy of a message.
+    fn may_have_kept_files(&self) -> bool {
+        self.is_repaired && !self.shards.groups().has_entries(shard_group(self.shard))
+    }
+
+    /// Whether this node can still be assigned a shard whose kept files its catch-up would reuse.
+    fn awaits_assignment(&mut self) -> bool {
+        if !self.may_have_kept_files() {
+            return false;
+        }
+        let (peers, map) = (self.shards.peers(), self.shards.membership().shard_map());
+        let is_receiving = map.rules().shards.values().any(|record| record.incoming() == Some(peers.me()));
+        let since = self.idle_since.filter(|_| !is_receiving).unwrap_or(peers.now());
+        self.idle_since = Some(since);
+        peers.now() < since + peers.timeouts().scale(KEEP_REPAIRED_FILES_FOR)
+    }
+
     /// Whether this node is leaving its cluster. `reset` decides at its end whether the data can be the only intact copy.
     fn keeps_replicas(&self) -> bool {
         durable::is_leaving(self.shards.store().dir())
@@ -110,6 +137,7 @@ impl ShardManager {
                 }
                 is_founded
             }
+            Step::JoinEpoch | Step::Discard if self.may_have_kept_files() => self.reopen_in_epoch().await?,
             Step::JoinEpoch => self.join_epoch().await?,
             Step::Discard => self.discard().await,
             Step::Close => match groups.leader(shard).filter(|leader| *leader != self.shards.peers().me()) {
@@ -117,6 +145,16 @@ impl ShardManager {
                 None => false,
             },
         })
+    }
+
+    /// Moves an empty replica into the current epoch without deleting its files. Returns whether the step is done.
+    async fn reopen_in_epoch(&self) -> Result<bool, ClusterError> {
+        let Some(closed) = self.shards.groups().handle(shard_group(self.shard)).close_fenced() else {
+            return Ok(false);
+        };
+        closed.write_tombstone().await;
+        self.shards.membership().open_group(self.shard, &[])?;
+        Ok(true)
     }
 
     /// Joins the new epoch with the replica's data, or discards that data if it may belong to another history. The replica stays fenced

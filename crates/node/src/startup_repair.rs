@@ -69,9 +69,15 @@ pub async fn repair(
     let mut ends = log.as_ref().map(log_ends).unwrap_or_default();
     let is_comparable = include_snapshots(dir, &mut ends, is_log_intact);
     let cluster = check.wait(settings.durable_shards, &ends, timeout).await?;
+    // The tombstone of a replica that has moved away has no history to compare.
+    let is_closed = |group: GroupId, end: &StoredEnd| {
+        end.last.index == 0 && log.as_ref().is_some_and(|log| cluster::has_tombstone(log, group))
+    };
     let has_common_history = is_comparable
         && !cluster.has_replaced_shard()
-        && ends.keys().all(|group| *group == durable::METADATA || cluster.has_verified(*group));
+        && ends
+            .iter()
+            .all(|(&group, end)| group == durable::METADATA || is_closed(group, end) || cluster.has_verified(group));
     let switch = || {
         let rejoin = Rejoin::begin(dir)?;
         if let Some(log) = log {

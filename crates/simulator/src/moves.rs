@@ -156,6 +156,7 @@ impl World {
         moves.metadata.rules.standbys = standby.map(|host| hosts[host].member).into_iter().collect();
         let planner = Planner {
             future_standbys: &[],
+            successors: &BTreeMap::new(),
             rules: &moves.metadata.rules,
             factor: FACTOR,
             shards: 0,

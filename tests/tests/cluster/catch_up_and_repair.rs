@@ -1,7 +1,7 @@
 //! A returning node fetches only what it lacks, and a node with corrupt files repairs them from the other nodes.
 
 use std::fs::{self, File};
-use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -12,7 +12,6 @@ use warrenmq_tests::methods::{ack, consume, publish, qos, queue_declare, table, 
 use warrenmq_tests::{Node, Setup, Wire, With, eventually, eventually_within};
 
 use crate::one_history::copy;
-use crate::scaling::await_added_shards;
 
 /// Compaction starts after a few megabytes, and messages are delivered from disk. Only the command scrubs.
 pub(crate) const CONFIG: &str = "message_log.file_size = 1MiB\nmessage_log.budget = 2MiB\nbody_budget.absolute = 0\nscrub.interval = 0\n\
@@ -277,43 +276,6 @@ fn a_corrupt_log_is_repaired_at_startup_without_fetching_intact_data() {
     cluster.start_missing();
     assert!(!cluster.node(2).log().contains("found corruption"), "{}", cluster.node(2).log());
     assert_is_complete_source(&mut cluster, 2, COUNT);
-}
-
-#[test]
-fn a_repair_keeps_the_segments_and_streams_of_added_shards() {
-    const SHARDS: usize = 24;
-    const COUNT: usize = 40;
-    let mut cluster =
-        Cluster::start_with(&format!("{CONFIG}cluster.shards = {SHARDS}\nqueue_leader_locator = balanced\n"));
-    await_added_shards(cluster.node(0), SHARDS);
-    let mut client = Wire::open(cluster.node(0));
-    // Some shards get only queues, and others only streams.
-    let names: Vec<String> = (0..SHARDS).map(|number| format!("q{number}")).collect();
-    for (name, kind) in names.iter().zip(["quorum", "stream"].into_iter().cycle()) {
-        client.call(
-            queue_declare(name).with(|m| (m.durable, m.arguments) = (true, table([("x-queue-type", text(kind))]))),
-        );
-    }
-    client.call(confirm::Select::default());
-    for number in 0..COUNT {
-        names.iter().for_each(|name| _ = client.publish("", name, body(number)));
-        client.all_confirmed((number * SHARDS + 1) as u64..=((number + 1) * SHARDS) as u64);
-    }
-    cluster.is_whole();
-    await_compaction(cluster.node(2));
-    // An open file shows whether it was deleted, even if a new one has taken its name.
-    let (mut segments, mut streams) = (Vec::new(), Vec::new());
-    restart_with_corruption(&mut cluster, |dir| {
-        let open = |dir: &Path| files(dir, ".segment").into_iter().map(|path| File::open(path).expect("it exists"));
-        segments.extend(open(&dir.join("segments")));
-        streams.extend(open(&dir.join("streams")));
-        flip(&newest_log_file(dir), 20);
-    });
-    let kept = |all: &[File]| all.iter().filter(|file| file.metadata().is_ok_and(|it| it.nlink() > 0)).count();
-    assert_eq!(kept(&streams), SHARDS / 2);
-    // The newest segments can be missing from the snapshots.
-    assert!(4 * kept(&segments) > 3 * segments.len(), "{} of {}", kept(&segments), segments.len());
-    assert!(scrub(cluster.node(2)).contains("Corruption repaired: 0. Not repaired: 0"));
 }
 
 #[test]

@@ -42,6 +42,7 @@ mod recovered_shards;
 mod recovery;
 mod relaxed_validation;
 mod removed_voters;
+mod repair_of_shards;
 mod scaling;
 mod shard_recovery;
 mod shared_prefetch;

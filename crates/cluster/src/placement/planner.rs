@@ -69,6 +69,8 @@ pub struct Planner<'a> {
     pub future_standbys: &'a [MemberId],
     /// The members that may receive replicas.
     pub eligible: &'a [MemberId],
+    /// For each removed replica, the member that has taken its name. A node that has repaired itself is such a member.
+    pub successors: &'a BTreeMap<MemberId, MemberId>,
     /// The nodes that are running, except those with a frozen disk.
     pub connected: &'a [MemberId],
     /// The members that have a frozen disk, or have been down for so long that a required move does not wait for them.
@@ -220,6 +222,7 @@ impl Planner<'_> {
             group: *group,
             weight: self.reports.get(group).map_or(0, weight),
             nodes: record.next.clone(),
+            successors: record.replicas.iter().filter_map(|node| self.successors.get(node).copied()).collect(),
         };
         let mut shards: Vec<Shard> = records.iter().map(shard).collect();
         let reserves: Vec<MemberId> = self.members.iter().copied().filter(|it| !self.eligible.contains(it)).collect();

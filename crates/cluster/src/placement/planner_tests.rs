@@ -14,6 +14,7 @@ struct Model {
     shards: u32,
     members: Vec<MemberId>,
     future_standbys: Vec<MemberId>,
+    successors: &BTreeMap::new(),
     /// These members are down, and have exceeded `cluster.replace_after`.
     down: BTreeSet<MemberId>,
     /// These members are down or have a frozen disk, and are still eligible.
@@ -39,6 +40,7 @@ impl Model {
             shards: 12,
             members,
             future_standbys: Vec::new(),
+            successors: &BTreeMap::new(),
             down: BTreeSet::new(),
             unresponsive: BTreeSet::new(),
             shrunk: BTreeSet::new(),
@@ -68,6 +70,7 @@ impl Model {
         let connected = self.connected();
         let planner = Planner {
             future_standbys: &self.future_standbys,
+            successors: &BTreeMap::new(),
             rules: &self.rules,
             factor: self.factor,
             shards: self.shards,
@@ -194,6 +197,7 @@ fn the_replicas_of_a_shrunk_node_do_not_wait_for_a_node_that_may_return() {
     let except = |node| model.members.iter().copied().filter(|it| *it != node).collect::<Vec<_>>();
     let planner = Planner {
         future_standbys: &[],
+        successors: &BTreeMap::new(),
         rules: &model.rules,
         factor: model.factor,
         shards: model.shards,

@@ -21,6 +21,8 @@ pub(super) struct Shard {
     pub(super) weight: u64,
     /// The current replicas at first, and the target in the end.
     pub(super) nodes: Vec<MemberId>,
+    /// The nodes that have replaced one of its replicas under the same name.
+    pub(super) successors: Vec<MemberId>,
 }
 
 impl Shard {
@@ -59,7 +61,7 @@ pub(super) fn choose(
     for shard in shards.iter_mut() {
         let current = std::mem::take(&mut shard.nodes);
         for &node in eligible {
-            if current.contains(&node) || targets.is_chosen_leader(shard, node) {
+            if current.contains(&node) || targets.is_required(shard, node) {
                 targets.add(shard, node);
             }
         }
@@ -92,8 +94,9 @@ impl Targets<'_> {
         self.loads.entry(node).or_default()[shard.class()] -= shard.cost();
     }
 
-    fn is_chosen_leader(&self, shard: &Shard, node: MemberId) -> bool {
-        self.rules.leaders.get(&shard.group) == Some(&node)
+    /// Whether a node must store a shard: it is the chosen leader, or can still have the files of its predecessor.
+    fn is_required(&self, shard: &Shard, node: MemberId) -> bool {
+        self.rules.leaders.get(&shard.group) == Some(&node) || shard.successors.contains(&node)
     }
 
     /// The other replicas of a shard in a node's zone, without the one that is `leaving`.
@@ -122,7 +125,7 @@ impl Targets<'_> {
     }
 
     fn best_removal(&self, shard: &Shard) -> Option<MemberId> {
-        let movable = shard.nodes.iter().copied().filter(|node| !self.is_chosen_leader(shard, *node));
+        let movable = shard.nodes.iter().copied().filter(|node| !self.is_required(shard, *node));
         movable.max_by_key(|node| self.rank(shard, *node, None))
     }
 
@@ -161,7 +164,7 @@ impl Targets<'_> {
                     && shard.cost() < gap
                     && shard.nodes.contains(&from)
                     && !shard.nodes.contains(&to)
-                    && !self.is_chosen_leader(shard, from)
+                    && !self.is_required(shard, from)
                     && !self.would_delay(shard, to)
                     && self.neighbours(shard, to, Some(from)) <= self.neighbours(shard, from, None)
             };

@@ -66,6 +66,7 @@ pub(crate) fn changes(
         members: &members,
         future_standbys,
         eligible: &eligible,
+        successors: &successors(shards, &members),
         connected: &connected,
         unresponsive: &peers.unresponsive_nodes(),
         lost: &shards.membership().lost_members(),
@@ -93,6 +94,17 @@ pub(crate) fn changes(
     ops.extend(stored.is_replan_requested.then(|| request_replan(false)));
     ops.extend((inputs != stored.plan).then(|| set_plan(inputs)));
     ops
+}
+
+/// For each removed replica, the member that has its name.
+fn successors(shards: &Shards, members: &[MemberId]) -> BTreeMap<MemberId, MemberId> {
+    let peers = shards.peers();
+    let successor = |removed: MemberId| {
+        let name = peers.any_name(removed)?;
+        let member = members.iter().find(|member| peers.member_name(**member).as_ref() == Some(&name))?;
+        Some((removed, *member))
+    };
+    peers.leaving().into_iter().filter_map(successor).collect()
 }
 
 /// A change of any of these causes new targets.

@@ -220,7 +220,7 @@ impl Groups {
     }
 
     /// Whether this node has ever logged an entry of a group.
-    pub(crate) fn has_entries(&self, group: GroupId) -> bool {
+    pub fn has_entries(&self, group: GroupId) -> bool {
         self.log.status(group).is_some_and(|status| status.last.0 > 0)
     }
 

@@ -1,0 +1,98 @@
+//! A repair at startup keeps the node's segments and streams, wherever its shards are placed. They can have the only intact copy of a message.
+
+use std::fs::File;
+use std::os::unix::fs::MetadataExt as _;
+
+use amq_protocol::protocol::confirm;
+use serde_json::Value;
+use warrenmq_tests::cluster::Cluster;
+use warrenmq_tests::methods::{queue_declare, table, text};
+use warrenmq_tests::{Wire, With, eventually};
+
+use crate::catch_up_and_repair::{CONFIG, assert_has_all, await_compaction, body, files, flip, newest_log_file, scrub};
+use crate::scaling::{FACTOR_3, await_added_shards, await_placement, names, number_of, shards, start};
+
+const QUEUES: usize = 24;
+const MESSAGES: usize = 40;
+
+/// Fills queues and streams in all shards, with many times the size of the log.
+fn fill(cluster: &Cluster) {
+    let mut client = Wire::open(cluster.node(0));
+    let names: Vec<String> = (0..QUEUES).map(|number| format!("q{number}")).collect();
+    for (number, name) in names.iter().enumerate() {
+        let kind = if number < QUEUES / 2 { "quorum" } else { "stream" };
+        let arguments = table([("x-queue-type", text(kind)), ("x-queue-leader-locator", text("balanced"))]);
+        client.call(queue_declare(name).with(|m| (m.durable, m.arguments) = (true, arguments)));
+    }
+    client.call(confirm::Select::default());
+    for number in 0..MESSAGES {
+        names.iter().for_each(|name| _ = client.publish("", name, body(number)));
+        client.all_confirmed((number * QUEUES + 1) as u64..=((number + 1) * QUEUES) as u64);
+    }
+}
+
+/// Corrupts the log of a node, and checks the files that its repair has kept. `nodes` has the names of all members.
+#[track_caller]
+fn assert_repair_keeps_files(cluster: &mut Cluster, nodes: &str, number: usize) {
+    let await_data = |cluster: &Cluster| {
+        let placed = await_placement(cluster.node(number), nodes, 3);
+        eventually("all nodes have all data", || cluster.status(number).matches("has all data").count() == nodes.len());
+        placed.iter().map(|shard| names(&shard["replicas"]).into_iter().any(|it| number_of(it) == number)).collect()
+    };
+    let assigned: Vec<bool> = await_data(cluster);
+    await_compaction(cluster.node(number));
+    let dir = cluster.node(number).data_dir();
+    cluster.kill(number);
+    // An open file shows whether it was deleted, even if a new one has taken its name.
+    let [segments, streams] = ["segments", "streams"].map(|name| {
+        Vec::from_iter(files(&dir.join(name), ".segment").into_iter().map(|path| File::open(path).expect("it exists")))
+    });
+    flip(&newest_log_file(&dir), 20);
+    cluster.start_one(number);
+    eventually("the repair is complete", || cluster.node(number).log().contains("repaired corruption in stored data"));
+    let inherited: Vec<bool> = await_data(cluster);
+    assert!(assigned.iter().zip(&inherited).all(|(before, after)| after >= before), "{assigned:?}, then {inherited:?}");
+
+    assert!(!dir.join("quarantine-1/segments").exists(), "the files were quarantined");
+    let kept = |all: &[File]| all.iter().filter(|file| file.metadata().is_ok_and(|it| it.nlink() > 0)).count();
+    assert!(!streams.is_empty() && kept(&streams) == streams.len(), "{} of {} streams", kept(&streams), streams.len());
+    // The snapshots can lack the newest segments.
+    assert!(4 * kept(&segments) > 3 * segments.len(), "{} of {} segments", kept(&segments), segments.len());
+    let report = scrub(cluster.node(number));
+    assert!(report.contains("Corruption repaired: 0. Not repaired: 0"), "{report}");
+    assert_has_all(cluster.node(number), "q0", MESSAGES);
+}
+
+#[test]
+fn a_repair_keeps_the_files_of_added_shards() {
+    let mut cluster = Cluster::start_with(&format!("{CONFIG}cluster.shards = {QUEUES}\n"));
+    await_added_shards(cluster.node(0), QUEUES);
+    fill(&cluster);
+    assert_repair_keeps_files(&mut cluster, "abc", 2);
+}
+
+#[test]
+fn a_repair_keeps_the_files_of_a_node_that_stores_some_shards() {
+    let mut cluster = start(5, &format!("{CONFIG}{FACTOR_3}"));
+    await_placement(cluster.node(0), "abcde", 3);
+    fill(&cluster);
+    assert_repair_keeps_files(&mut cluster, "abcde", 2);
+}
+
+#[test]
+fn a_repair_keeps_the_files_of_a_recovered_shard() {
+    // Five metadata voters tolerate the two failures.
+    let mut cluster = start(5, &format!("{CONFIG}{FACTOR_3}"));
+    let voters = await_placement(cluster.node(0), "abcde", 3)[0]["voters"].clone();
+    let [survivor, lost @ ..] = <[&str; 3]>::try_from(names(&voters)).expect("three voters").map(number_of);
+    lost.into_iter().for_each(|node| cluster.kill(node));
+    eventually("the shard is recovered", || {
+        cluster.node(survivor).ctl(&["recover_shard", "0", "--accept-loss"]).status.success()
+    });
+    cluster.start_missing();
+    let has_replica = |shard: &Value| names(&shard["replicas"]).into_iter().any(|name| number_of(name) == survivor);
+    assert!(has_replica(&await_placement(cluster.node(0), "abcde", 3)[0]));
+    fill(&cluster);
+    eventually("the shard has messages", || shards(cluster.node(0))[0]["bytes"] != 0);
+    assert_repair_keeps_files(&mut cluster, "abcde", survivor);
+}
