@@ -44,9 +44,8 @@ fn assert_repair_keeps_files(cluster: &mut Cluster, nodes: &str, number: usize) 
     let dir = cluster.node(number).data_dir();
     cluster.kill(number);
     // An open file shows whether it was deleted, even if a new one has taken its name.
-    let [segments, streams] = ["segments", "streams"].map(|name| {
-        Vec::from_iter(files(&dir.join(name), ".segment").into_iter().map(|path| File::open(path).expect("it exists")))
-    });
+    let open = |path| File::open(path).expect("the file exists");
+    let streams: Vec<File> = files(&dir.join("streams"), ".segment").into_iter().map(open).collect();
     flip(&newest_log_file(&dir), 20);
     cluster.start_one(number);
     eventually("the repair is complete", || cluster.node(number).log().contains("repaired corruption in stored data"));
@@ -54,10 +53,23 @@ fn assert_repair_keeps_files(cluster: &mut Cluster, nodes: &str, number: usize) 
     assert!(assigned.iter().zip(&inherited).all(|(before, after)| after >= before), "{assigned:?}, then {inherited:?}");
 
     assert!(!dir.join("quarantine-1/segments").exists(), "the files were quarantined");
-    let kept = |all: &[File]| all.iter().filter(|file| file.metadata().is_ok_and(|it| it.nlink() > 0)).count();
-    assert!(!streams.is_empty() && kept(&streams) == streams.len(), "{} of {} streams", kept(&streams), streams.len());
-    // The snapshots can lack the newest segments.
-    assert!(4 * kept(&segments) > 3 * segments.len(), "{} of {} segments", kept(&segments), segments.len());
+    let kept = streams.iter().filter(|file| file.metadata().is_ok_and(|it| it.nlink() > 0)).count();
+    assert!(kept > 0 && kept == streams.len(), "{kept} of {} streams", streams.len());
+    // Compaction can rewrite segments, so only the log shows whether they were reused.
+    let (log, placed) = (cluster.node(number).log(), shards(cluster.node(number)));
+    let parse = |line: &str| {
+        let (shard, bytes) = line.split_once("all missing data shard=")?.1.split_once(" received_bytes=")?;
+        Some((shard.parse::<usize>().ok()?, bytes.parse::<u64>().ok()?))
+    };
+    let fetched: Vec<_> = log.lines().filter_map(parse).filter(|(shard, _)| assigned[*shard]).collect();
+    assert!(!fetched.is_empty(), "{log}");
+    for (shard, bytes) in fetched {
+        let stored = placed[shard]["bytes"].as_u64().expect("a size");
+        assert!(
+            stored == 0 || 10 * bytes < 9 * stored,
+            "shard {shard} has {stored} bytes, and the node has fetched {bytes}"
+        );
+    }
     let report = scrub(cluster.node(number));
     assert!(report.contains("Corruption repaired: 0. Not repaired: 0"), "{report}");
     assert_has_all(cluster.node(number), "q0", MESSAGES);
