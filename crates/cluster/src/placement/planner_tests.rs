@@ -14,7 +14,7 @@ struct Model {
     shards: u32,
     members: Vec<MemberId>,
     future_standbys: Vec<MemberId>,
-    successors: &BTreeMap::new(),
+    successors: BTreeMap<MemberId, MemberId>,
     /// These members are down, and have exceeded `cluster.replace_after`.
     down: BTreeSet<MemberId>,
     /// These members are down or have a frozen disk, and are still eligible.
@@ -40,7 +40,7 @@ impl Model {
             shards: 12,
             members,
             future_standbys: Vec::new(),
-            successors: &BTreeMap::new(),
+            successors: BTreeMap::new(),
             down: BTreeSet::new(),
             unresponsive: BTreeSet::new(),
             shrunk: BTreeSet::new(),
@@ -70,7 +70,7 @@ impl Model {
         let connected = self.connected();
         let planner = Planner {
             future_standbys: &self.future_standbys,
-            successors: &BTreeMap::new(),
+            successors: &self.successors,
             rules: &self.rules,
             factor: self.factor,
             shards: self.shards,
@@ -177,6 +177,21 @@ fn each_step_of_a_move_keeps_one_replica_per_zone() {
         }
     }
     assert_eq!(model.counts(true), [0, 0, 0, 12, 12, 12]);
+}
+
+#[test]
+fn a_replacement_gets_the_shards_of_its_predecessor_although_another_node_is_emptier() {
+    let mut model = Model::new(5, 3, 5);
+    model.converge();
+    let (former, successor) = (member(5), member(7));
+    let shards_of = |model: &Model, node| -> BTreeSet<GroupId> {
+        model.rules.shards.iter().filter(|(_, record)| record.target.contains(&node)).map(|(group, _)| *group).collect()
+    };
+    let inherited = shards_of(&model, former);
+    model.members = [1, 2, 3, 4, 6, 7].map(member).into();
+    model.successors.insert(former, successor);
+    model.step(true);
+    assert_eq!(shards_of(&model, successor), inherited);
 }
 
 #[test]
