@@ -63,6 +63,11 @@ fn read_checkpoint(store: &Store, shard_id: ShardId) -> StreamStates {
     split_states(&bytes).map(|(states, _)| states).unwrap_or_default()
 }
 
+/// Whether the checkpoint of a shard names a stream.
+pub(crate) fn has_staged_streams(store: &Store, shard_id: ShardId) -> bool {
+    !read_checkpoint(store, shard_id).is_empty()
+}
+
 /// Deletes the checkpoint, if there is one.
 pub(crate) fn remove_checkpoint(store: &Store, shard_id: ShardId) -> io::Result<()> {
     remove_file(store, &checkpoint_path(store.dir(), shard_id))

@@ -31,7 +31,7 @@ fn cluster(faults: &DiskFaults) -> Cluster {
 }
 
 /// The file in `dir` that has a message, and an offset in the middle of that message.
-fn locate(dir: &Path, suffix: &str, number: usize) -> (PathBuf, u64) {
+pub(crate) fn locate(dir: &Path, suffix: &str, number: usize) -> (PathBuf, u64) {
     // A longer number can start with the same digits, but its message is stored later.
     let end = format!("{number:030}");
     let find = |path: PathBuf| {

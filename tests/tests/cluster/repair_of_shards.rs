@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt as _;
+use std::time::{Duration, Instant};
 
 use amq_protocol::protocol::confirm;
 use serde_json::Value;
@@ -9,7 +10,10 @@ use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::methods::{queue_declare, table, text};
 use warrenmq_tests::{Wire, With, eventually};
 
-use crate::catch_up_and_repair::{CONFIG, assert_has_all, await_compaction, body, files, flip, newest_log_file, scrub};
+use crate::bad_blocks::locate;
+use crate::catch_up_and_repair::{
+    self, CONFIG, NAMES, assert_has_all, await_compaction, body, declare, files, flip, newest_log_file, scrub,
+};
 use crate::scaling::{FACTOR_3, await_added_shards, await_placement, names, number_of, shards, start};
 
 const QUEUES: usize = 24;
@@ -107,4 +111,39 @@ fn a_repair_keeps_the_files_of_a_recovered_shard() {
     fill(&cluster);
     eventually("the shard has messages", || shards(cluster.node(0))[0]["bytes"] != 0);
     assert_repair_keeps_files(&mut cluster, "abcde", survivor);
+}
+
+#[test]
+fn the_other_replicas_wait_for_the_intact_copy_of_a_repaired_node() {
+    const COUNT: usize = 200;
+    let mut cluster = Cluster::start_with(CONFIG);
+    declare(cluster.node(0));
+    catch_up_and_repair::fill(cluster.node(0), 0..COUNT);
+    cluster.is_whole();
+    cluster.nodes().into_iter().for_each(await_compaction);
+    let dir = cluster.node(2).data_dir();
+    cluster.stop(2);
+    flip(&newest_log_file(&dir), 20);
+    for (node, directory) in [0, 1].into_iter().flat_map(|node| [(node, "segments"), (node, "streams")]) {
+        let (path, offset) = locate(&cluster.node(node).data_dir().join(directory), ".segment", 17);
+        flip(&path, offset);
+    }
+    let is_found = |node: usize| cluster.node(node).log().matches("found corruption").count() >= 2;
+    for node in 0..2 {
+        cluster.node(node).ctl(&["scrub", "--timeout", "1"]);
+        eventually("the node has found both corrupt messages", || is_found(node));
+    }
+    // The catch-up outlasts the ten seconds in which the others wait for the former member.
+    cluster.configure(2, "catch_up.max_rate = 1KiB");
+    cluster.start_one(2);
+    let started = Instant::now();
+    while started.elapsed() < Duration::from_secs(15) {
+        cluster.node(0).ctl_ok(&["ping"]);
+        (0..2).map(|node| cluster.node(node).log()).for_each(|log| assert!(!log.contains("are lost"), "{log}"));
+    }
+    cluster.stop(2);
+    cluster.configure(2, "catch_up.max_rate = 100MiB");
+    cluster.start_one(2);
+    cluster.is_whole();
+    NAMES.into_iter().for_each(|name| assert_has_all(cluster.node(0), name, COUNT));
 }

@@ -84,6 +84,15 @@ impl AddressOverrides {
     }
 }
 
+/// What the metadata records of the cluster's recoveries from a lost majority.
+#[derive(Default)]
+struct Recoveries {
+    /// The IDs that the cluster had before them.
+    former_ids: Vec<Id>,
+    /// The names of the members that they have removed.
+    former_members: BTreeSet<String>,
+}
+
 /// This node's membership of its cluster.
 pub struct Membership {
     peers: Arc<Peers>,
@@ -92,10 +101,7 @@ pub struct Membership {
     restart_guard: RestartGuard,
     /// Locked after `shard_map`.
     move_guard: MoveGuard,
-    /// The names of the members that a recovery has removed.
-    former_members: RwLock<BTreeSet<String>>,
-    /// The IDs that the cluster had before its recoveries, according to the metadata.
-    recorded_former_ids: RwLock<Vec<Id>>,
+    recoveries: RwLock<Recoveries>,
     addresses: RwLock<AddressOverrides>,
     /// `None` until this node's metadata is current.
     rules: RwLock<Option<Rules>>,
@@ -142,8 +148,7 @@ impl Membership {
             peers,
             groups,
             move_guard: MoveGuard::default(),
-            former_members: RwLock::default(),
-            recorded_former_ids: RwLock::default(),
+            recoveries: RwLock::default(),
             rules: RwLock::default(),
             lost: RwLock::default(),
             shard_map: Mutex::default(),
@@ -347,7 +352,7 @@ impl Membership {
         let is_non_member = |name: &str| {
             is_name_of(name, recipient)
                 && !is_member(name)
-                && !self.former_members.read().iter().any(|former| is_name_of(former, recipient))
+                && !self.recoveries.read().former_members.iter().any(|former| is_name_of(former, recipient))
         };
         let (NodeRecord { name, address }, neighbours) = (self.peers.own_record(), self.neighbours());
         let neighbours = neighbours.into_iter().map(|(name, address)| {
@@ -481,16 +486,15 @@ impl Membership {
     }
 
     /// Sets the IDs that the cluster had before its recoveries, and the names of the members that these have removed.
-    pub fn set_former_clusters(&self, ids: Vec<Id>, members: BTreeSet<String>) {
-        *self.recorded_former_ids.write() = ids;
-        *self.former_members.write() = members;
+    pub fn set_former_clusters(&self, former_ids: Vec<Id>, former_members: BTreeSet<String>) {
+        *self.recoveries.write() = Recoveries { former_ids, former_members };
     }
 
     /// The cluster IDs of the nodes that must be dismissed. Every member knows them, because the recovered node can leave the cluster or
     /// lose its disk before those nodes return.
     pub(crate) fn former_cluster_ids(&self) -> Vec<Id> {
         let (own, mut ids) = (self.formation.cluster_id(), self.formation.former_ids());
-        ids.extend(self.recorded_former_ids.read().iter().filter(|id| **id != own));
+        ids.extend(self.recoveries.read().former_ids.iter().filter(|id| **id != own));
         ids
     }
 

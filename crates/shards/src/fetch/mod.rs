@@ -118,6 +118,18 @@ impl Fetcher {
             && possible_replicas(&self.context, self.shard_id).iter().all(was_asked)
     }
 
+    /// Whether a repaired node can have an intact copy of a message that is corrupt on all replicas. It supplies that copy only after its
+    /// catch-up, and may not be a replica yet.
+    async fn has_peer_with_kept_files(&self) -> bool {
+        let peers = self.context.peers();
+        for peer in peers.connected().into_iter().filter(|it| peers.peer_supports(*it, FeatureLevel::SHARED_FETCH)) {
+            if self.request(peer, Wanted::KeptFiles).await.is_some_and(|it| matches!(it.data, Data::HasKeptFiles)) {
+                return true;
+            }
+        }
+        false
+    }
+
     async fn request(&self, source: MemberId, wanted: Wanted) -> Option<Response> {
         let epoch = replica_epoch(&self.context, self.shard_id)?;
         let encoded = Request { shard_id: self.shard_id, index: self.index, wanted, epoch }.encode();
@@ -171,6 +183,41 @@ impl Fetcher {
 
     /// Fetches about 1 MiB from the front of `spans`, and advances `spans`. Returns `None` if the caller must try again later.
     pub(crate) async fn messages(&self, spans: &mut Remaining, own_copy: OwnCopy) -> Option<Batch> {
+        let mut supplied = self.ask_for_messages(spans).await?;
+        let is_lost = |(supplied, asked): &(Supplied, Vec<MemberId>)| {
+            own_copy == OwnCopy::Absent && !supplied.unresolved.is_empty() && self.are_all_other_replicas(asked)
+        };
+        if is_lost(&supplied) {
+            if self.has_peer_with_kept_files().await {
+                return None;
+            }
+            // A repaired node can have completed its catch-up since it was asked for the messages.
+            supplied = self.ask_for_messages(spans).await?;
+        } else if own_copy != OwnCopy::Intact && !supplied.0.unresolved.is_empty() {
+            return None;
+        }
+        let (is_lost, (Supplied { covered, mut messages, unresolved, .. }, _)) = (is_lost(&supplied), supplied);
+        let mut expected = covered.clone();
+        if own_copy == OwnCopy::Intact {
+            expected = Span::subtract(&covered, &unresolved);
+        } else if let Some(span) = unresolved.first() {
+            if !is_lost {
+                return None;
+            }
+            let (queue, lost) = (span.queue, Span::count(&unresolved));
+            tracing::error!(?queue, messages = lost, "messages are corrupt on every replica and are lost");
+            let shard = self.shard_id;
+            self.context
+                .integrity()
+                .record_loss(format!("At least {lost} messages of shard {shard} are corrupt on every replica"));
+        }
+        messages.sort_unstable_by_key(|message| (message.queue, message.sequence));
+        spans.advance(&covered);
+        Some(Batch { absent: Span::subtract(&expected, &Span::list(messages.iter().map(Span::of))), messages })
+    }
+
+    /// Asks one current replica for the front of `spans`, and the others for what it cannot read. Also returns the replicas that have answered.
+    async fn ask_for_messages(&self, spans: &Remaining) -> Option<(Supplied, Vec<MemberId>)> {
         let sources = self.sources();
         let mut first = None;
         for &source in &sources {
@@ -193,28 +240,21 @@ impl Fetcher {
             asked.extend(unasked.is_empty().then_some(source));
             unresolved.extend(unasked.as_slice());
         }
-        let mut expected = covered.clone();
-        if own_copy == OwnCopy::Intact {
-            expected = Span::subtract(&covered, &unresolved);
-        } else if let Some(span) = unresolved.first() {
-            if own_copy == OwnCopy::MayBeIntact || !self.are_all_other_replicas(&asked) {
-                return None;
-            }
-            let (queue, lost) = (span.queue, Span::count(&unresolved));
-            tracing::error!(?queue, messages = lost, "messages are corrupt on every replica and are lost");
-            let shard = self.shard_id;
-            self.context
-                .integrity()
-                .record_loss(format!("At least {lost} messages of shard {shard} are corrupt on every replica"));
-        }
-        messages.sort_unstable_by_key(|message| (message.queue, message.sequence));
-        spans.advance(&covered);
-        Some(Batch { absent: Span::subtract(&expected, &Span::list(messages.iter().map(Span::of))), messages })
+        Some((Supplied { is_current: true, covered, messages, unresolved }, asked))
     }
 
     /// Fetches about 1 MiB of a stream. Returns `Corrupt` only if no replica has an intact copy, and `Unavailable` if the caller must
     /// try again later.
     pub(crate) async fn chunks(&self, stream: QueueId, offset: u64) -> Supply {
+        match self.ask_for_chunks(stream, offset).await {
+            Supply::Corrupt(_) if self.has_peer_with_kept_files().await => Supply::Unavailable,
+            // A repaired node can have completed its catch-up since it was asked for the chunks.
+            Supply::Corrupt(_) => self.ask_for_chunks(stream, offset).await,
+            supply => supply,
+        }
+    }
+
+    async fn ask_for_chunks(&self, stream: QueueId, offset: u64) -> Supply {
         let (mut asked, mut first_retained, mut next_intact) = (Vec::new(), None, None);
         let lower = |known: Option<u64>, other: u64| Some(known.map_or(other, |known| known.min(other)));
         for source in self.sources() {

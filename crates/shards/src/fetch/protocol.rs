@@ -16,6 +16,7 @@ const CHUNKS: u64 = 1;
 /// The kinds in between are in `streams/protocol.rs`.
 const IDENTITIES: u64 = 9;
 const LOSS_RECORD: u64 = 10;
+const KEPT_FILES: u64 = 11;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Request {
@@ -38,6 +39,8 @@ pub(crate) enum Wanted {
     Identities(Vec<Span>),
     /// Only earlier releases send it. The responder needs no replica.
     LossRecord,
+    /// Whether a repair at startup has kept files of the shard that no catch-up has verified yet. An earlier release does not answer.
+    KeptFiles,
 }
 
 /// An empty response means that the replica cannot answer at present.
@@ -68,6 +71,8 @@ pub(crate) enum Data {
     },
     /// Whether the responder has ever given up corrupt messages, in any shard.
     HasLossRecord(bool),
+    /// The answer to [`Wanted::KeptFiles`] if the responder has such files. Otherwise it does not answer.
+    HasKeptFiles,
 }
 
 pub(super) fn put_all(out: &mut Vec<u8>, numbers: &[u64]) {
@@ -108,6 +113,7 @@ impl Request {
                 put_spans(&mut out, spans);
             }
             Wanted::LossRecord => varint::put(&mut out, LOSS_RECORD),
+            Wanted::KeptFiles => varint::put(&mut out, KEPT_FILES),
         }
         if self.epoch > 0 {
             varint::put(&mut out, self.epoch);
@@ -122,6 +128,7 @@ impl Request {
             MESSAGES => Wanted::Messages(take_spans(input).filter(|spans| spans.len() <= MAX_SPANS)?),
             IDENTITIES => Wanted::Identities(take_spans(input).filter(|spans| spans.len() <= MAX_SPANS)?),
             LOSS_RECORD => Wanted::LossRecord,
+            KEPT_FILES => Wanted::KeptFiles,
             CHUNKS => Wanted::Chunks { stream: QueueId(varint::take(input)?), offset: varint::take(input)? },
             _ => return None,
         };
@@ -161,6 +168,7 @@ impl Response {
                 put_identities(&mut out, identities);
             }
             Data::HasLossRecord(has_record) => out.push(9 + u8::from(*has_record)),
+            Data::HasKeptFiles => out.push(11),
         }
         out.into()
     }
@@ -184,6 +192,7 @@ impl Response {
                 Data::Identities { rest, origin, identities: take_identities(input, origin)? }
             }
             9 | 10 => Data::HasLossRecord(kind == 10),
+            11 => Data::HasKeptFiles,
             _ => return None,
         };
         Some(Self { is_current: is_current == 1, data })

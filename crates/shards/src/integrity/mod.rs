@@ -23,17 +23,18 @@ const STARTUP_REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Starts the scrubber, the repair tasks and the server for other replicas. They run for as long as the node does.
 pub fn start_integrity_tasks(shards: &Arc<Shards>) {
+    let pending = PendingRepair::load(&**shards.store().fs(), shards.store().dir());
     abort_on_panic::spawn(scrubber::run(Arc::clone(shards)));
     abort_on_panic::spawn(repair::run(Arc::clone(shards)));
     if shards.peers().has_links() {
         abort_on_panic::spawn(stream_repair::repair_streams(Arc::clone(shards)));
-        abort_on_panic::spawn(server::serve(Arc::clone(shards)));
+        abort_on_panic::spawn(server::serve(Arc::clone(shards), pending.is_some()));
     }
     for (path, offset) in shards.store().streams().take_lost_starts() {
         let detail = format!("the oldest files of a stream are missing, from offset {offset} on");
         shards.integrity().found(Subject::Other(path.clone()), path, &detail);
     }
-    if let Some(pending) = PendingRepair::load(&**shards.store().fs(), shards.store().dir()) {
+    if let Some(pending) = pending {
         shards.integrity().found(Subject::Startup, pending.file.clone(), &pending.detail);
         abort_on_panic::spawn(finish_startup_repair(Arc::clone(shards), pending));
     }

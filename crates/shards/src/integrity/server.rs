@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use cluster::MemberId;
@@ -20,6 +21,7 @@ use super::stream_repair::{record_defect, serve_chunks};
 use crate::context::blocking;
 use crate::fetch::protocol::{Data, Request, Response, Wanted};
 use crate::fetch::{replica_epoch, streams};
+use crate::replica_snapshot;
 use crate::shards::Shards;
 
 /// A response has about this many bytes of messages, so that other traffic between the nodes is not delayed.
@@ -29,9 +31,13 @@ const MAX_CONCURRENT_REQUESTS: usize = 32;
 /// The same for one node; it exceeds what a node has in flight. A node on a slow link repeats its requests after a timeout, and must not
 /// take all permits. Its further requests get an empty response.
 const MAX_REQUESTS_PER_NODE: usize = 14;
+/// How long after its start a repaired node keeps the others from giving up corrupt messages. Its catch-up can itself depend on that
+/// decision, if the corruption keeps the leader from making a snapshot.
+const KEPT_FILES_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Runs for as long as the node does.
-pub(crate) async fn serve(shards: Arc<Shards>) {
+/// Runs for as long as the node does. `is_repaired` is set if a repair has preceded its start.
+pub(crate) async fn serve(shards: Arc<Shards>, is_repaired: bool) {
+    let kept_until = is_repaired.then(|| shards.peers().now() + KEPT_FILES_TIMEOUT);
     let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS));
     let mut node_permits: BTreeMap<MemberId, Arc<Semaphore>> = BTreeMap::new();
     while let Some(incoming) = shards.peers().next_data_request().await {
@@ -59,9 +65,9 @@ pub(crate) async fn serve(shards: Arc<Shards>) {
                     streams::server::respond(&shards, shard, request).await.unwrap_or_default().into()
                 }
                 (None, PeerRequest::StreamChunks(body)) => serve_chunks(&shards, body).await,
-                (None, fetch) => {
-                    respond(&shards, fetch.body()).await.map_or_else(Bytes::new, |response| response.encode())
-                }
+                (None, fetch) => respond(&shards, fetch.body(), kept_until)
+                    .await
+                    .map_or_else(Bytes::new, |response| response.encode()),
             };
             shards.peers().respond(&incoming, response).await;
             drop(permit);
@@ -69,11 +75,17 @@ pub(crate) async fn serve(shards: Arc<Shards>) {
     }
 }
 
-async fn respond(shards: &Shards, request: &[u8]) -> Option<Response> {
+async fn respond(shards: &Shards, request: &[u8], kept_until: Option<Duration>) -> Option<Response> {
     let Request { shard_id, index, wanted, epoch } = Request::decode(request)?;
     let loss_record = || Data::HasLossRecord(shards.integrity().last_loss().is_some());
     if wanted == Wanted::LossRecord {
         return Some(Response { is_current: true, data: loss_record() });
+    }
+    if wanted == Wanted::KeptFiles {
+        kept_until.filter(|until| shards.peers().now() < *until)?;
+        return has_kept_files(shards, shard_id)
+            .await
+            .then_some(Response { is_current: false, data: Data::HasKeptFiles });
     }
     // The replacement of a failed disk has nothing to supply. A requester that waited for it could keep the shard from adding it.
     let is_empty = shards.groups().status(shard_id)?.configuration.is_empty();
@@ -87,10 +99,19 @@ async fn respond(shards: &Shards, request: &[u8]) -> Option<Response> {
     let data = match wanted {
         Wanted::Messages(spans) => read_messages(shards, shard_id, &spans).await?,
         Wanted::LossRecord => loss_record(),
+        Wanted::KeptFiles => return None,
         Wanted::Identities(spans) => identify(shards, shard_id, &spans).await?,
         Wanted::Chunks { stream, offset } => Data::Chunks(read_chunks(shards, shard_id, stream, offset).await?),
     };
     Some(Response { is_current, data })
+}
+
+/// Whether an empty replica has segments or stream chunks that its catch-up can reuse.
+async fn has_kept_files(shards: &Shards, shard_id: ShardId) -> bool {
+    let (group, store) = (durable::shard_group(shard_id), Arc::clone(shards.store()));
+    let has_files =
+        move || !store.segments().uncounted(group).is_empty() || replica_snapshot::has_staged_streams(&store, shard_id);
+    !shards.groups().has_entries(group) && blocking(has_files).await
 }
 
 async fn read_messages(shards: &Shards, shard_id: ShardId, spans: &[Span]) -> Option<Data> {
