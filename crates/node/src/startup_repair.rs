@@ -95,8 +95,7 @@ pub async fn repair(
             return rejoin.commit(file, format!("{detail}; {note}")).map(|quarantine| (quarantine, false));
         }
         for shard in ShardId::all(cluster.shard_count()) {
-            let is_added = shard.0 >= settings.durable_shards;
-            shards::replica_snapshot::checkpoint_for_repair(&DiskFs, dir, &rejoin.staging_dir(), shard, is_added)?;
+            shards::replica_snapshot::checkpoint_for_repair(&DiskFs, dir, &rejoin.staging_dir(), shard)?;
         }
         rejoin.commit(file, detail).map(|quarantine| (quarantine, true))
     };

@@ -139,7 +139,7 @@ pub(crate) fn decode_parts(bytes: &[u8]) -> Option<(StreamStates, Runs, u64, Vec
 /// Writes a catch-up checkpoint to the directory `to` with the stream positions of a shard in the directory `from`. A replica that
 /// starts without a snapshot then keeps the chunks before these positions. It fetches the streams that have no readable position.
 ///
-/// An added shard gets a checkpoint even without streams. The start would otherwise open no replica for it, and delete its segments.
+/// A shard without streams gets an empty checkpoint, so that a start opens its replica and keeps its segments.
 ///
 /// # Errors
 /// The checkpoint cannot be written.
@@ -148,7 +148,6 @@ pub fn checkpoint_for_repair(
     from: &Path,
     to: &Path,
     shard_id: ShardId,
-    is_added: bool,
 ) -> Result<(), StorageError> {
     // The positions have their own checksum, so they survive corruption in the rest of a snapshot.
     let read = |path: PathBuf| Some(split_states(&storage::read_checksummed(fs, &path).ok()?)?.0);
@@ -157,8 +156,6 @@ pub fn checkpoint_for_repair(
     if !positions.is_empty() {
         // The reused streams still lack what an incomplete catch-up has deleted.
         EarlyDeletions::load(fs, from, shard_id)?.copy_to(fs, to, shard_id)?;
-    } else if !is_added {
-        return Ok(());
     }
     let bytes = prepend_states(&positions.into_iter().collect(), Vec::new());
     snapshot::store_at(fs, to, &checkpoint_path(to, shard_id), &bytes)
@@ -172,11 +169,29 @@ pub fn applied_index(fs: &dyn FileSystem, dir: &Path, shard_id: ShardId) -> Opti
 
 /// Whether the log or a snapshot has any state of a shard, which can be a tombstone, or a repair has kept its messages.
 pub fn has_stored_state(store: &Store, shard_id: ShardId) -> bool {
-    let exists = |file: PathBuf| store.fs().open(&file).err().is_none_or(|it| storage::is_read_error(&it));
     store.log().status(shard_group(shard_id)).is_some()
-        || exists(path(store.dir(), shard_id))
+        || may_exist(store, &path(store.dir(), shard_id))
         // Without a repair, the node can be a founder of the cluster, and would bootstrap the shard's group again.
-        || exists(checkpoint_path(store.dir(), shard_id)) && durable::is_repairing(store.dir())
+        || may_exist(store, &checkpoint_path(store.dir(), shard_id)) && durable::is_repairing(store.dir())
+}
+
+fn may_exist(store: &Store, file: &Path) -> bool {
+    store.fs().open(file).err().is_none_or(|error| storage::is_read_error(&error))
+}
+
+/// Whether a replica is closed. One that was reopened keeps its tombstone until its catch-up ends, but has a checkpoint and no snapshot.
+fn is_closed(store: &Store, shard_id: ShardId) -> bool {
+    let has = |file: fn(&Path, ShardId) -> PathBuf| may_exist(store, &file(store.dir(), shard_id));
+    cluster::has_tombstone(store.log(), shard_group(shard_id)) && (has(path) || !has(checkpoint_path))
+}
+
+/// Stores an empty checkpoint for a reopened replica that has none, so that the next start keeps the segments of its catch-up.
+pub(crate) fn mark_reopened(store: &Store, shard_id: ShardId) -> Result<(), StorageError> {
+    let checkpoint = checkpoint_path(store.dir(), shard_id);
+    if !cluster::has_tombstone(store.log(), shard_group(shard_id)) || may_exist(store, &checkpoint) {
+        return Ok(());
+    }
+    snapshot::store_at(&**store.fs(), store.dir(), &checkpoint, &[])
 }
 
 /// The number of shards that a data directory knows of: the `initial` ones, and the added ones up to the last that it stores.
@@ -202,7 +217,7 @@ pub fn restore_all(
         let restore = |shard_id: ShardId| {
             scope.spawn(move || {
                 let was_never_stored = shard_id.0 >= initial && !has_stored_state(store, shard_id);
-                if was_never_stored || cluster::has_tombstone(store.log(), shard_group(shard_id)) {
+                if was_never_stored || is_closed(store, shard_id) {
                     delete(store, shard_id)?;
                     return Ok(None);
                 }

@@ -1,4 +1,4 @@
-//! A repair at startup keeps the node's segments and streams, wherever its shards are placed. They can have the only intact copy of a message.
+//! A repair at startup, and a restart during a move, keep the node's segments and streams. They can have the only intact copy of a message.
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt as _;
@@ -146,4 +146,27 @@ fn the_other_replicas_wait_for_the_intact_copy_of_a_repaired_node() {
     cluster.start_one(2);
     cluster.is_whole();
     NAMES.into_iter().for_each(|name| assert_has_all(cluster.node(0), name, COUNT));
+}
+
+#[test]
+fn a_restart_keeps_what_a_node_has_fetched_for_a_move() {
+    let mut cluster = start(4, &format!("{CONFIG}{FACTOR_3}"));
+    await_placement(cluster.node(0), "abcd", 3);
+    cluster.node(0).ctl_ok(&["shrink", "d"]);
+    let dir = cluster.node(3).data_dir();
+    declare(cluster.node(0));
+    catch_up_and_repair::fill(cluster.node(0), 0..300);
+    (0..3).for_each(|number| await_compaction(cluster.node(number)));
+    cluster.stop(3);
+    cluster.configure(3, "catch_up.max_rate = 100KB");
+    cluster.start_one(3);
+    // The node must then store every shard.
+    cluster.node(0).ctl_ok(&["grow", "d", "all"]);
+    cluster.node(0).ctl(&["shrink", "c", "--timeout", "1"]);
+    eventually("the node has fetched messages", || !files(&dir.join("segments"), ".segment").is_empty());
+    cluster.stop(3);
+    let fetched = files(&dir.join("segments"), ".segment");
+    let oldest = File::open(&fetched[0]).expect("the file exists");
+    cluster.start_one(3);
+    assert!(oldest.metadata().is_ok_and(|it| it.nlink() > 0), "the start has deleted {fetched:?}");
 }

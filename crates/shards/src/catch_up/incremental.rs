@@ -29,7 +29,7 @@ use super::space::DiskSpace;
 use super::{Follower, Transfers};
 use crate::context::{ShardContext, blocking};
 use crate::fetch::{Batch, Fetcher, OwnCopy, Remaining, replica_epoch};
-use crate::replica_snapshot::{Restored, checkpoint_path};
+use crate::replica_snapshot::{Restored, checkpoint_path, mark_reopened};
 use crate::replica_state::ReplicaState;
 use crate::streams::states::{StreamStates, prepend_states};
 
@@ -539,7 +539,7 @@ impl CatchUp {
         let stored = blocking(move || {
             let store = context.store();
             store.segments().store(group, &messages)?;
-            if has_staged { store_checkpoint(&context, shard_id, &manifest) } else { Ok(()) }
+            if has_staged { store_checkpoint(&context, shard_id, &manifest) } else { mark_reopened(store, shard_id) }
         });
         let stored = stored.await;
         self.checkpoint_at = Instant::now();

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::MemberId;
+use cluster::placement::ShardRecord;
 use durable::rejoin::PendingRepair;
 use inboxes::MetadataInput;
 use metadata::{Change, ClusterOp};
@@ -43,10 +44,18 @@ pub fn start_integrity_tasks(shards: &Arc<Shards>) {
 /// Reports the repair when this node has its role in every Raft group. It gets a role only with the group's data.
 async fn finish_startup_repair(shards: Arc<Shards>, pending: PendingRepair) {
     let (membership, me) = (shards.membership(), shards.peers().me());
-    if let Some(former) = pending.former_node(&**shards.store().fs(), shards.store().dir()) {
-        remove_former_member(&shards, MemberId::of(former)).await;
+    let former = pending.former_node(&**shards.store().fs(), shards.store().dir()).map(MemberId::of);
+    if let Some(former) = former {
+        remove_former_member(&shards, former).await;
     }
-    let is_complete = || membership.nodes().iter().any(|node| node.member == me && node.has_assigned_roles);
+    // The planner assigns shards to this node one by one, so it has all its roles before the first move too.
+    let is_replaced = || {
+        let map = membership.shard_map();
+        let lists_former = |record: &ShardRecord| former.is_some_and(|former| record.replicas.contains(&former));
+        !map.voters(durable::METADATA).is_empty() && !map.rules().shards.values().any(lists_former)
+    };
+    let is_complete =
+        || is_replaced() && membership.nodes().iter().any(|node| node.member == me && node.has_assigned_roles);
     while shards.groups().view(durable::METADATA).is_none() || !is_complete() {
         tokio::time::sleep(STARTUP_REPAIR_POLL_INTERVAL).await;
     }
