@@ -359,7 +359,13 @@ impl Planner<'_> {
         let mut next = replicas.clone();
         if missing.peek().is_some() {
             let healthy: Vec<MemberId> = replicas.iter().copied().filter(|node| self.is_healthy(*node)).collect();
-            let receivers = missing.copied().filter(|node| self.is_healthy(*node) && has_room(node));
+            // A successor goes first. It can have the only intact copy of a message, for which any other receiver would wait.
+            let mut successors = replicas.iter().filter_map(|node| self.successors.get(node).copied());
+            let first = successors.find(|node| {
+                missing.clone().any(|it| it == node) && self.is_healthy(*node) && self.fits(*node, report.bytes)
+            });
+            let receivers = missing.copied().filter(|node| first.is_none_or(|first| first == *node));
+            let receivers = receivers.filter(|node| self.is_healthy(*node) && has_room(node));
             next.push(receivers.min_by_key(|node| self.count_in_zone_of(*node, &healthy))?);
         }
         let mut surplus: Vec<MemberId> = replicas.iter().copied().filter(|node| !target.contains(node)).collect();

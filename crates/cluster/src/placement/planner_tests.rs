@@ -192,6 +192,14 @@ fn a_replacement_gets_the_shards_of_its_predecessor_although_another_node_is_emp
     model.successors.insert(former, successor);
     model.step(true);
     assert_eq!(shards_of(&model, successor), inherited);
+    let others_first = |record: &&ShardRecord| {
+        record.replicas.contains(&former) && record.incoming().is_some_and(|node| node != successor)
+    };
+    for _ in 0..100 {
+        assert_eq!(model.rules.shards.values().find(others_first), None);
+        model.step(false);
+    }
+    assert!(inherited.iter().all(|group| model.rules.shards[group].replicas.contains(&successor)));
 }
 
 #[test]
