@@ -46,8 +46,9 @@ pub enum StartError {
     #[error(
         "{0}. If other nodes are down, start them and then this node. If a majority of the cluster is running, move this \
          data directory away and start this node with an empty data directory to resynchronize it. Keep the old directory until \
-         all nodes have all data and `problems` reports no lost messages, because it can have their only intact copy. If the other nodes are permanently lost, keep this data \
-         directory and run `warrenmq recover`. If this is the only node, start it once with --accept-damage to discard \
+         all nodes have all data and `problems` reports no lost messages, because it can have their only intact copy. If only the other replicas \
+         of a shard are permanently lost, follow \"A last replica on a corrupt node\" in docs/scaling.md. If the other nodes are permanently \
+         lost, keep this data directory and run `warrenmq recover`. If this is the only node, start it once with --accept-damage to discard \
          the lost data"
     )]
     Replica(DataLoss),
