@@ -96,6 +96,15 @@ fn a_repair_keeps_the_files_of_a_node_that_stores_some_shards() {
 }
 
 #[test]
+fn a_repair_keeps_the_files_of_a_node_in_a_zone() {
+    let config = |zone| format!("{CONFIG}{FACTOR_3}node_tags.az = {zone}\nquorum_queue.member_placement_tag = az\n");
+    let mut cluster = Cluster::start_many(&['x', 'x', 'y', 'y', 'z', 'z'].map(config), |_| ());
+    await_placement(cluster.node(0), "abcdef", 3);
+    fill(&cluster);
+    assert_repair_keeps_files(&mut cluster, "abcdef", 2);
+}
+
+#[test]
 fn a_repair_keeps_the_files_of_a_recovered_shard() {
     // Five metadata voters tolerate the two failures.
     let mut cluster = start(5, &format!("{CONFIG}{FACTOR_3}"));

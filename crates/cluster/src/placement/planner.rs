@@ -70,6 +70,7 @@ pub struct Planner<'a> {
     /// The members that may receive replicas.
     pub eligible: &'a [MemberId],
     /// For each removed replica, the member that has taken its name. A node that has repaired itself is such a member.
+    /// It receives the shards of that replica even if it is not eligible.
     pub successors: &'a BTreeMap<MemberId, MemberId>,
     /// The nodes that are running, except those with a frozen disk.
     pub connected: &'a [MemberId],
@@ -247,7 +248,9 @@ impl Planner<'_> {
             // A replica has failed since the step began, so the step would keep it in place of a running one.
             let is_unsafe = record.next.iter().any(is_stuck) && record.replicas.iter().any(is_given_up);
             match record.incoming() {
-                Some(node) if has_failed(&node) || is_unsafe => record.next.clone_from(&record.replicas),
+                Some(node) if has_failed(&node) || is_unsafe || self.waits_for_successor(record, report, node) => {
+                    record.next.clone_from(&record.replicas);
+                }
                 Some(node) => incoming.entry(node).or_default().add(record, report),
                 None if record.next.iter().any(is_stuck) => record.next.clone_from(&record.replicas),
                 None => {}
@@ -346,6 +349,17 @@ impl Planner<'_> {
         nodes.iter().filter(|it| **it != node && zone.is_some() && self.rules.zone_of(**it) == zone).count()
     }
 
+    /// Whether a successor must receive the shard before `receiver`. It can have the only intact copy of a message, for which any other
+    /// receiver would wait.
+    fn waits_for_successor(&self, record: &ShardRecord, report: &ShardReport, receiver: MemberId) -> bool {
+        let successors = || record.replicas.iter().filter_map(|node| self.successors.get(node).copied());
+        let can_receive = |node: MemberId| {
+            let is_missing = record.target.contains(&node) && !record.replicas.contains(&node);
+            is_missing && self.is_healthy(node) && self.fits(node, report.bytes)
+        };
+        successors().all(|node| node != receiver) && successors().any(can_receive)
+    }
+
     /// The replicas after one step towards the target: a step copies the shard to at most one node. It gives up a running replica only
     /// if all remaining ones are running and have caught up. The next step can be much later, so each step keeps the zone spread.
     fn next_step(
@@ -359,12 +373,7 @@ impl Planner<'_> {
         let mut next = replicas.clone();
         if missing.peek().is_some() {
             let healthy: Vec<MemberId> = replicas.iter().copied().filter(|node| self.is_healthy(*node)).collect();
-            // A successor goes first. It can have the only intact copy of a message, for which any other receiver would wait.
-            let mut successors = replicas.iter().filter_map(|node| self.successors.get(node).copied());
-            let first = successors.find(|node| {
-                missing.clone().any(|it| it == node) && self.is_healthy(*node) && self.fits(*node, report.bytes)
-            });
-            let receivers = missing.copied().filter(|node| first.is_none_or(|first| first == *node));
+            let receivers = missing.copied().filter(|node| !self.waits_for_successor(record, report, *node));
             let receivers = receivers.filter(|node| self.is_healthy(*node) && has_room(node));
             next.push(receivers.min_by_key(|node| self.count_in_zone_of(*node, &healthy))?);
         }

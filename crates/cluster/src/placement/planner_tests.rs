@@ -203,6 +203,39 @@ fn a_replacement_gets_the_shards_of_its_predecessor_although_another_node_is_emp
 }
 
 #[test]
+fn a_late_replacement_cancels_the_other_moves_of_its_shards() {
+    for seed in 0..20 {
+        let mut model = Model::new(5, 3, seed);
+        model.converge();
+        let (former, successor) = (member(5), member(6));
+        model.members = [1, 2, 3, 4].map(member).into();
+        model.step(true);
+        model.members.push(successor);
+        model.successors.insert(former, successor);
+        model.step(true);
+        for record in model.rules.shards.values().filter(|record| record.replicas.contains(&former)) {
+            assert!(record.incoming().is_none_or(|node| node == successor), "seed {seed}: {record:?}");
+        }
+    }
+}
+
+#[test]
+fn a_replacement_that_is_not_yet_eligible_gets_only_the_shards_of_its_predecessor() {
+    let mut model = Model::new(5, 3, 5);
+    model.converge();
+    let (former, successor) = (member(5), member(6));
+    let before = model.rules.shards.clone();
+    model.members = [1, 2, 3, 4, 6].map(member).into();
+    model.shrunk.insert(successor);
+    model.successors.insert(former, successor);
+    model.step(true);
+    for (group, record) in &model.rules.shards {
+        assert_eq!(record.target.contains(&successor), before[group].replicas.contains(&former), "{record:?}");
+        assert_eq!(record.target.len(), 3, "{record:?}");
+    }
+}
+
+#[test]
 fn a_shard_keeps_absent_replicas_if_nothing_can_replace_them() {
     let mut model = Model::new(4, 3, 4);
     model.converge();

@@ -65,9 +65,12 @@ pub(super) fn choose(
                 targets.add(shard, node);
             }
         }
+        // A successor is not eligible until it has connected and published its zone. It gets no other shards meanwhile.
+        shard.nodes.extend(reserves.iter().filter(|node| shard.successors.contains(node)));
         targets.incomplete.extend((shard.nodes.len() < factor).then_some(shard.group));
         let mut fallback: Vec<_> =
             reserves.iter().copied().filter(|it| running.contains(it) || current.contains(it)).collect();
+        fallback.retain(|node| !shard.nodes.contains(node));
         fallback.sort_by_key(|node| (!running.contains(node), !current.contains(node)));
         fallbacks.push(fallback);
     }

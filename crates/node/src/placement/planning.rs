@@ -49,6 +49,8 @@ pub(crate) fn changes(
     // A node with a frozen disk stays eligible, so that it keeps its replicas. It cannot take part in a move.
     let frozen = peers.frozen_nodes();
     let connected: Vec<MemberId> = connected.iter().copied().filter(|node| !frozen.contains(node)).collect();
+    let mut successors = successors(shards, &members);
+    successors.retain(|_, node| !stored.shrunk.contains(node) && peers.downtime(*node) <= scale.replace_after);
     let reports: BTreeMap<_, _> =
         shards.table().shard_ids().map(|shard| (shard_group(shard), report(shards, shard))).collect();
     let mut recoveries = stored.recoveries.clone();
@@ -66,7 +68,7 @@ pub(crate) fn changes(
         members: &members,
         future_standbys,
         eligible: &eligible,
-        successors: &successors(shards, &members),
+        successors: &successors,
         connected: &connected,
         unresponsive: &peers.unresponsive_nodes(),
         lost: &shards.membership().lost_members(),
