@@ -201,7 +201,8 @@ fn a_node_whose_disk_hangs_answers_clients_after_it_is_offered_a_snapshot() {
     }
     fs::remove_file(&hanging).expect("the test's own file");
     cluster.is_whole();
-    own.has_ready("load", 100);
+    // The node has closed `own` if it has needed a metadata snapshot too.
+    Wire::open(cluster.node(0)).has_ready("load", 100);
 }
 
 #[test]
