@@ -5,7 +5,6 @@ use std::os::unix::fs::MetadataExt as _;
 use std::time::{Duration, Instant};
 
 use amq_protocol::protocol::confirm;
-use serde_json::Value;
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::methods::{queue_declare, table, text};
 use warrenmq_tests::{Wire, With, eventually};
@@ -115,11 +114,11 @@ fn a_repair_keeps_the_files_of_a_recovered_shard() {
         cluster.node(survivor).ctl(&["recover_shard", "0", "--accept-loss"]).status.success()
     });
     cluster.start_missing();
-    let has_replica = |shard: &Value| names(&shard["replicas"]).into_iter().any(|name| number_of(name) == survivor);
-    assert!(has_replica(&await_placement(cluster.node(0), "abcde", 3)[0]));
+    // The return of the two nodes can move the shard away from the survivor.
+    let repaired = number_of(names(&await_placement(cluster.node(0), "abcde", 3)[0]["replicas"])[0]);
     fill(&cluster);
     eventually("the shard has messages", || shards(cluster.node(0))[0]["bytes"] != 0);
-    assert_repair_keeps_files(&mut cluster, "abcde", survivor);
+    assert_repair_keeps_files(&mut cluster, "abcde", repaired);
 }
 
 #[test]
