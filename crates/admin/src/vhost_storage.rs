@@ -145,13 +145,30 @@ impl ClusterUsage {
         let reports =
             responses.into_iter().filter_map(|(member, it)| Some((member, serde_json::from_value::<Report>(it).ok()?)));
         self.blocked.clear();
+        let mut unreported: BTreeSet<u32> = self.durable.keys().copied().collect();
         for (member, report) in reports.chain([(me, own)]) {
+            report.durable.iter().for_each(|(shard, _)| _ = unreported.remove(shard));
             self.durable.extend(report.durable);
             self.transient.extend(report.transient.map(|usage| (member.raw(), usage)));
             self.blocked.extend(report.blocked);
         }
+        self.forget_deleted_queues(&node, &unreported);
         self.durable.len() == node.shards().table().shard_ids().len()
             && required.iter().all(|member| self.transient.contains_key(&member.raw()))
+    }
+
+    /// Drops the last usage of a virtual host in the `unreported` shards that have none of its queues any more. A shard without a
+    /// majority sends no report, and would block a new virtual host of the same name.
+    fn forget_deleted_queues(&mut self, node: &Node, unreported: &BTreeSet<u32>) {
+        let mut shards_of: BTreeMap<String, BTreeSet<u32>> = BTreeMap::new();
+        let used_shards = |name: &String| {
+            let Some(vhost) = node.vhost(name) else { return BTreeSet::new() };
+            let topology = vhost.read();
+            topology.all_queues().filter_map(|queue| Some(queue.location.shard()?.0)).collect()
+        };
+        for (shard, usage) in self.durable.iter_mut().filter(|(shard, _)| unreported.contains(shard)) {
+            usage.retain(|name, _| shards_of.entry(name.clone()).or_insert_with_key(used_shards).contains(shard));
+        }
     }
 
     fn bytes(&self, vhost: &str) -> u64 {

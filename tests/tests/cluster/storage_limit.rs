@@ -6,7 +6,9 @@ use warrenmq_tests::delayed::{HOUR, schedule};
 use warrenmq_tests::http::WITH_API;
 use warrenmq_tests::methods::{queue_declare, queue_purge};
 use warrenmq_tests::power::skipped;
-use warrenmq_tests::{Http, Node, Wire, With, eventually};
+use warrenmq_tests::{Http, Node, Options, Wire, With, eventually};
+
+use crate::scaling::{FACTOR_3, await_placement, names, number_of, shards, start};
 
 const SET_LIMIT: [&str; 2] = ["set_vhost_limits", r#"{"max-storage-bytes": 20000}"#];
 
@@ -43,6 +45,44 @@ fn every_node_blocks_publishers_through_a_failover_and_a_restart() {
     consumer.call(queue_purge("d"));
     publisher.expect_on::<connection::Unblocked>(0);
     consumer.has_ready("t", 2);
+}
+
+#[test]
+fn a_shard_without_a_majority_blocks_a_virtual_host_only_until_its_deletion() {
+    let mut cluster = start(5, &format!("{WITH_API}{FACTOR_3}"));
+    await_placement(cluster.node(0), "abcde", 3);
+    let create = |node: &Node| {
+        node.ctl_ok(&["add_vhost", "v"]);
+        node.ctl_ok(&["set_permissions", "-p", "v", "guest", ".*", ".*", ".*"]);
+        node.ctl_ok(&[SET_LIMIT[0], "-p", "v", SET_LIMIT[1]]);
+    };
+    let await_usage = |node: &Node, bytes: u64| {
+        eventually(&format!("the virtual host uses {bytes} bytes"), || {
+            let vhost = Http::of(node).get("/api/vhosts/v");
+            vhost["storage_bytes"] == bytes && vhost["storage_limit_reached"] == (bytes > 0)
+        });
+    };
+    // Without another limit, the deletion would discard all reports.
+    eventually("the limit is accepted", || cluster.node(0).ctl(&SET_LIMIT).status.success());
+    create(cluster.node(0));
+    let mut client = Wire::open_with(cluster.node(0), &Options { vhost: "v", ..Options::default() });
+    client.call(queue_declare("d").with(|m| m.durable = true));
+    client.publish("", "d", [0; 19_995]);
+    (0..5).for_each(|number| await_usage(cluster.node(number), 20_000));
+    let mut voters = Vec::new();
+    eventually("the queue's shard is listed", || {
+        let used = shards(cluster.node(0)).into_iter().find(|shard| shard["queues"] == 1);
+        voters = used.iter().flat_map(|shard| names(&shard["voters"])).map(number_of).collect();
+        voters.len() == 3
+    });
+    voters[1..].iter().for_each(|&number| cluster.kill(number));
+    let node = cluster.node(voters[0]);
+    eventually("the queue is unavailable", || Http::of(node).get("/api/queues/v/d")["state"] == "minority");
+    await_usage(node, 20_000);
+
+    node.ctl_ok(&["delete_vhost", "v"]);
+    create(node);
+    await_usage(node, 0);
 }
 
 /// `WARRENMQ_EARLIER_BIN` names the binary of a release without work queues.
