@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cluster::Configuration;
-use node::placement::{PublishedSettings, StoredPlacement};
+use node::placement::{PublishedSettings, StoredPlacement, ZoneTag};
 use serde_json::{Value, json};
 
 use crate::Admin;
@@ -17,8 +17,8 @@ impl Admin {
         let membership = self.node.membership();
         let directory = self.node.directory();
         let published = PublishedSettings::read(directory, self.node.peers());
-        let (nodes, rules, zone_tag) =
-            (membership.nodes(), membership.placement_rules(), published.zone_tag(directory));
+        let (nodes, rules) = (membership.nodes(), membership.placement_rules());
+        let ZoneTag { applied: zone_tag, ignored } = published.zone_tag(directory, &self.node.settings().placement);
         let groups: Vec<Configuration> = self.groups().map(|group| membership.configuration(group)).collect();
         let voters = groups.iter().map(|group| group.voters.len()).min().unwrap_or(0);
 
@@ -33,6 +33,9 @@ impl Admin {
                 untagged.map(|node| format!("The zone of node {} is unknown: node_tags.{tag} is not set", node.name)),
             );
         }
+        warnings.extend(ignored.iter().map(|tag| {
+            format!("Queues name the placement tag {tag}, which does not apply: set quorum_queue.member_placement_tag to choose the tag of the zones")
+        }));
         let zones: BTreeMap<&str, &str> =
             nodes.iter().filter_map(|node| Some((node.name.as_str(), &**rules.zones.get(&node.member)?))).collect();
         let tags = nodes.iter().filter_map(|node| {

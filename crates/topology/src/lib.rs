@@ -93,7 +93,7 @@ pub use self::history::{History, Remembered};
 pub use self::location::{QueueLocation, ShardId};
 pub use self::long_durations::{long_duration_argument, long_duration_key};
 pub use self::original::Original;
-pub use self::placement::LeaderLocator;
+pub use self::placement::{LeaderLocator, TagSource};
 pub use self::policies::{PolicyChange, TypeConflict};
 pub use self::queue_record::{Declared, QueueDeclare, QueueKind, QueueRecord};
 pub use self::queue_settings::{DeadLetterStrategy, QueueSettings, StreamSettings};

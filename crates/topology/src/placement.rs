@@ -27,6 +27,17 @@ impl LeaderLocator {
     }
 }
 
+/// Where a queue names its placement tag. A source that needs more privileges sorts first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum TagSource {
+    /// The queue's operator policy.
+    OperatorPolicy,
+    /// The queue's policy.
+    Policy,
+    /// An argument of the queue's declaration.
+    Argument,
+}
+
 impl Topology {
     /// The locator for a new queue, if a policy or an argument sets one. A policy overrides the argument, as in RabbitMQ.
     #[must_use]
@@ -40,12 +51,16 @@ impl Topology {
     }
 
     /// The node tags that durable queues name in `member-placement-tag` or `x-member-placement-tag`, with repetitions.
-    pub fn member_placement_tags(&self) -> impl Iterator<Item = &str> {
+    pub fn member_placement_tags(&self) -> impl Iterator<Item = (TagSource, &str)> {
         self.queues().filter(|queue| queue.durable).filter_map(|queue| {
-            let mut policies = [&queue.policies.operator, &queue.policies.policy].into_iter().flatten();
-            let of_policy =
-                policies.find_map(|policy| policy.definition().get("member-placement-tag")).map(Given::from);
-            of_policy.or_else(|| queue.arguments.inner().get("x-member-placement-tag").map(Given::from))?.text()
+            let policies =
+                [(TagSource::OperatorPolicy, &queue.policies.operator), (TagSource::Policy, &queue.policies.policy)];
+            let of_policy = policies.into_iter().find_map(|(source, policy)| {
+                Some((source, Given::from(policy.as_ref()?.definition().get("member-placement-tag")?)))
+            });
+            let argument = || queue.arguments.inner().get("x-member-placement-tag").map(Given::from);
+            let (source, tag) = of_policy.or_else(|| Some((TagSource::Argument, argument()?)))?;
+            Some((source, tag.text()?))
         })
     }
 }

@@ -59,3 +59,4 @@ mod versions;
 mod waiting_wills;
 mod without_replica;
 mod work_queues;
+mod zone_tag;

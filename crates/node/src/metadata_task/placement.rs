@@ -62,7 +62,8 @@ impl ReplicatedMetadata {
         }
         let published = PublishedSettings::read(self.shards.directory(), &self.peers);
         if self.placement.zone_tag.0 != self.state.applied {
-            self.placement.zone_tag = (self.state.applied, published.zone_tag(self.shards.directory()));
+            let zone_tag = published.zone_tag(self.shards.directory(), &self.settings.placement);
+            self.placement.zone_tag = (self.state.applied, zone_tag.applied);
         }
         self.apply_placement();
 

@@ -5,6 +5,7 @@
 
 pub(crate) mod planning;
 mod stored;
+mod zone_tag;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,6 +20,7 @@ use topology::ShardId;
 
 pub(crate) use self::stored::enable_default_factor;
 pub use self::stored::{NodeFlag, StoredPlacement, request_recovery, request_replan, set_record};
+pub use self::zone_tag::ZoneTag;
 
 /// The default of `cluster.replication_factor`. Larger clusters tolerate as many failures as five nodes do.
 pub const DEFAULT_REPLICATION_FACTOR: usize = 5;
@@ -142,25 +144,13 @@ impl PublishedSettings {
         Self(members.into_iter().filter_map(of).collect())
     }
 
-    /// The tag whose values are the zones: the configured one, or else a node tag that a queue's policy or argument names. Voters are
-    /// placed per shard, so one tag applies to all queues. Of several, the first in alphabetical order is used.
-    pub fn zone_tag(&self, directory: &Directory) -> Option<String> {
-        let configured = self.0.values().filter_map(|node| node.zone_tag.clone()).min();
-        if configured.is_some() || self.0.values().all(|node| node.tags.is_empty()) {
-            return configured;
-        }
-        let exists = |tag: &&str| self.0.values().any(|node| node.tags.contains_key(*tag));
-        let vhosts = directory.vhosts();
-        vhosts
-            .iter()
-            .filter_map(|vhost| vhost.read().member_placement_tags().filter(exists).min().map(str::to_owned))
-            .min()
+    fn without_standbys(&self, stored: &StoredPlacement) -> Vec<&PlacementSettings> {
+        self.0.iter().filter(|(it, _)| !stored.standbys.contains(it)).map(|(_, it)| it).collect()
     }
 
     /// The settings of a standby do not count. `own` applies until another node has published its settings.
     pub(crate) fn scale(&self, own: &PlacementSettings, stored: &StoredPlacement) -> Scale {
-        let mut nodes: Vec<_> =
-            self.0.iter().filter(|(it, _)| !stored.standbys.contains(it)).map(|(_, it)| it).collect();
+        let mut nodes = self.without_standbys(stored);
         if nodes.is_empty() {
             nodes.push(own);
         }
