@@ -305,13 +305,17 @@ impl Admin {
                 let announced = self.node.shards().table().announcement(shard);
                 let missing = announced.map_or(0, |it| it.status.committed.0.saturating_sub(end.index));
                 let missing = (missing > 0).then(|| format!(" At least {missing} later entries were committed."));
+                let standby = self.node.peers().is_standby(*member).then_some(
+                    " That node is a standby. It votes in this shard until the members have copied it, so keep it running until then.",
+                );
                 format!(
                     "The replica on node {} is kept. It ends with log entry {}{}.{} Messages that were confirmed after that entry are \
-                     lost, and messages that were acknowledged after it are delivered again.",
+                     lost, and messages that were acknowledged after it are delivered again.{}",
                     self.name_of(*member),
                     end.index,
                     time.unwrap_or_default(),
-                    missing.unwrap_or_default()
+                    missing.unwrap_or_default(),
+                    standby.unwrap_or_default()
                 )
             }
         };

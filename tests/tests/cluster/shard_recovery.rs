@@ -43,7 +43,8 @@ fn a_second_recovery_is_refused_while_the_founder_of_the_first_is_running() {
         let (_, refusal) = cluster.node(voters[2]).ctl_fails(&command);
         std::fs::remove_file(&file).expect("the file exists");
         assert!(refusal.contains("node f") && refusal.contains("is about to lead it"), "{refusal}");
-        assert!(first.join().expect("the first command succeeds").contains("is available again"));
+        let report = first.join().expect("the first command succeeds");
+        assert!(report.contains("is available again") && report.contains("so keep it running"), "{report}");
     });
     cluster.start_missing();
     assert_all_have(cluster.node(observer), QUEUES, &["first"]);
