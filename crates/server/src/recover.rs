@@ -25,6 +25,8 @@ Recovery keeps all data of this node and removes all other members.
    This affects the last moments before the failure, and any time during which this node was down or lagging.
  * Messages that were acknowledged or deleted in that time are delivered again.
  * Non-durable queues are deleted.
+ * Shovels and federation links run on this node, and take messages from other brokers.
+   For a drill, block its access to those brokers first.
  * The other members cannot rejoin with their current data.
 ";
 

@@ -535,8 +535,12 @@ impl Supervisor {
         }
         self.complete_summary(stored).await?;
         let notice = if stored.others.is_empty() {
-            self.erase()?;
-            None
+            // After a failover drill, an operator takes this data for a copy. Its shovels and links can have taken messages from other brokers.
+            if stored.is_recovered && stored.check_disposable().is_err() {
+                Some(self.retire("reset")?)
+            } else {
+                self.erase().map(|()| None)?
+            }
         } else {
             // Each error names its own remedy. `force_reset` is none: this node can have the only copy of a queue, or a needed vote.
             match self.leave(disconnected).await.context("this node cannot leave its cluster")? {

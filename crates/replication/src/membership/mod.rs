@@ -498,6 +498,11 @@ impl Membership {
         ids
     }
 
+    /// Whether this cluster results from a recovery. The former cluster can have continued behind a network partition.
+    pub fn is_recovered_cluster(&self) -> bool {
+        !self.former_cluster_ids().is_empty()
+    }
+
     /// Completes a recovery. The metadata must list no other member. `former_neighbours` are the [`Self::neighbours`] from before.
     ///
     /// # Errors

@@ -25,6 +25,8 @@ pub(super) struct Stored {
     pub(super) others: Vec<String>,
     /// That cluster has removed this node, but a shard can still need it.
     pub(super) is_removed: bool,
+    /// Its cluster results from `warrenmq recover`.
+    pub(super) is_recovered: bool,
     pub(super) durable_queues: usize,
     /// Whether it may have delayed messages or retained MQTT messages, which need no durable queue.
     pub(super) has_messages: bool,
@@ -62,6 +64,7 @@ impl Stored {
     pub(super) const EMPTY: Self = Self {
         others: Vec::new(),
         is_removed: false,
+        is_recovered: false,
         durable_queues: 0,
         has_messages: false,
         is_complete: true,
@@ -96,6 +99,7 @@ impl Stored {
         Self {
             others: admin.other_members(),
             is_removed: node.membership().is_removed(),
+            is_recovered: node.membership().is_recovered_cluster(),
             durable_queues: admin.durable_queue_count(),
             has_messages: true,
             is_complete,
