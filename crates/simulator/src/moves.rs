@@ -165,6 +165,7 @@ impl World {
             connected: &select(&|host| hosts[host].process.is_some()),
             lost: &select(&|host| hosts[host].process.is_none()).into_iter().collect(),
             unresponsive: &BTreeSet::new(),
+            partly_connected: &BTreeSet::new(),
             room: &BTreeMap::new(),
             reports: &reports,
             recoveries: &BTreeMap::new(),

@@ -9,7 +9,7 @@ use warrenmq_tests::methods::{exchange_declare, publish, queue_bind, queue_decla
 use warrenmq_tests::{Node, Setup, Starting, Wire, With, delayed, eventually};
 
 use crate::catch_up_and_repair as backlog;
-use crate::scaling::{names, publish_to_all, shards};
+use crate::scaling::{FACTOR_3, await_placement, names, publish_to_all, shards};
 
 /// A durable queue with messages from 1 to `count`, which are confirmed.
 #[track_caller]
@@ -330,6 +330,29 @@ fn a_node_that_only_one_peer_reaches_loses_its_votes() {
         let deadline = Instant::now() + STABLE_FOR;
         std::iter::repeat_with(others_vote).take_while(|_| Instant::now() < deadline).all(|is_kept| is_kept)
     });
+}
+
+#[test]
+fn moves_wait_for_a_receiver_that_one_member_does_not_reach() {
+    /// The planner starts a move well within this time.
+    const STABLE_FOR: Duration = Duration::from_secs(3);
+    let (mut cluster, links) = Cluster::start_named_with_proxies(&["a", "b", "c", "d"], FACTOR_3);
+    await_placement(cluster.node(0), "abcd", 3);
+    cluster.node(0).ctl_ok(&["shrink", "d"]);
+    cluster.stop(3);
+    links.sever(1, 3);
+    cluster.start_one(3);
+    let node = cluster.node(0);
+    node.ctl_ok(&["grow", "d", "all"]);
+    let is_reported =
+        || String::from_utf8_lossy(&node.ctl(&["problems"]).stdout).contains("wait for inter-node connections");
+    eventually("problems reports the moves", is_reported);
+    let deadline = Instant::now() + STABLE_FOR;
+    while Instant::now() < deadline {
+        assert!(shards(node).iter().all(|shard| names(&shard["voters"]) == ["a", "b", "c"]));
+    }
+    links.unblock(&[(1, 3), (3, 1)]);
+    await_placement(node, "abcd", 3);
 }
 
 #[test]

@@ -1,6 +1,6 @@
-//! Shards that have lost their majority while the rest of the cluster works, shards that too few voters protect, and moves that wait for disk space.
+//! Shards that have lost their majority while the rest of the cluster works, shards that too few voters protect, and moves that wait.
 
-use cluster::placement::MIN_VOTERS;
+use cluster::placement::{MIN_VOTERS, ShardRecord};
 use durable::{METADATA, shard_group};
 use topology::ShardId;
 
@@ -10,6 +10,8 @@ use crate::shard_placement::SPACE_REMEDY;
 
 /// The most queues that one problem names. `list_queues name state` shows all of them.
 const MAX_NAMED_QUEUES: usize = 10;
+/// The most missing connections that one problem names. A cluster can lack hundreds.
+const MAX_NAMED_CONNECTIONS: usize = 10;
 
 impl Admin {
     pub(super) fn problems_of_shards(&self) -> Vec<Problem> {
@@ -28,7 +30,30 @@ impl Admin {
             since_ms: None,
             weight: 0,
         });
-        shards.iter().filter_map(|shard| self.problem_of_shard(*shard)).chain(shortage).collect()
+        let waiting = shortage.into_iter().chain(self.moves_without_connection());
+        shards.iter().filter_map(|shard| self.problem_of_shard(*shard)).chain(waiting).collect()
+    }
+
+    /// Reports the moves whose receivers lack a connection to another member.
+    fn moves_without_connection(&self) -> Option<Problem> {
+        let (pairs, map) = (self.node.membership().disconnected_pairs(), self.node.membership().shard_map());
+        let is_waiting = |record: &&ShardRecord| {
+            pairs.iter().flatten().any(|node| record.target.contains(node) && !record.replicas.contains(node))
+        };
+        let count = map.rules().shards.values().filter(is_waiting).count();
+        let named =
+            pairs.iter().take(MAX_NAMED_CONNECTIONS).map(|pair| pair.map(|node| self.name_of(node)).join(" and "));
+        (count > 0).then(|| Problem {
+            kind: "no_connection_for_move",
+            severity: Severity::Warning,
+            object: ("cluster", None, self.node.cluster_name()),
+            title: format!("The moves of {count} shards wait for inter-node connections"),
+            cause: format!("These running nodes are not connected: {}", named.collect::<Vec<_>>().join("; ")),
+            next_step: "Let every node reach the inter-node port of every other node, or shrink the unreachable nodes"
+                .to_owned(),
+            since_ms: None,
+            weight: 0,
+        })
     }
 
     fn problem_of_shard(&self, shard: ShardId) -> Option<Problem> {

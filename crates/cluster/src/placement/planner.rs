@@ -76,6 +76,9 @@ pub struct Planner<'a> {
     pub connected: &'a [MemberId],
     /// The members that have a frozen disk, or have been down for so long that a required move does not wait for them.
     pub unresponsive: &'a BTreeSet<MemberId>,
+    /// The running members that lack a connection to another running member. Nodes do not relay requests, so a shard on them can be
+    /// unavailable elsewhere. They receive only the shards that lack a running replica.
+    pub partly_connected: &'a BTreeSet<MemberId>,
     /// The members that have been down for so long that a move to them is cancelled.
     pub lost: &'a BTreeSet<MemberId>,
     /// The disk space that each node can use before its alarm, if that is known.
@@ -199,10 +202,11 @@ impl Planner<'_> {
         }
     }
 
-    /// Adds empty shards. That waits while a node is down, because a founder that is down would lower the fault tolerance.
+    /// Adds empty shards. That waits while a node is down or partly connected, because a founder that is down would lower the fault tolerance.
     fn add_shards(&self, records: &mut Records, is_partial: bool) -> Vec<GroupId> {
         let founders = if is_partial { self.eligible } else { self.members };
-        let are_running = founders.iter().all(|node| self.connected.contains(node));
+        let are_running =
+            founders.iter().all(|node| self.connected.contains(node) && !self.partly_connected.contains(node));
         if !are_running || founders.len() < self.factor.min(self.members.len()) {
             return Vec::new();
         }
@@ -269,8 +273,10 @@ impl Planner<'_> {
             let is_last_replica = record.replicas.iter().filter(is_member).count() == 1 && record.replicas.len() > 1;
             let copying = |node: &MemberId| incoming.get(node).copied().unwrap_or_default();
             let fits = |node: &MemberId| self.fits(*node, copying(node).bytes.saturating_add(report.bytes));
-            let has_room =
-                |node: &MemberId| copying(node).moves < MAX_INCOMING_MOVES && (is_last_replica || fits(node));
+            let is_reachable = |node: &MemberId| running(record) < self.factor || !self.partly_connected.contains(node);
+            let has_room = |node: &MemberId| {
+                copying(node).moves < MAX_INCOMING_MOVES && (is_last_replica || fits(node)) && is_reachable(node)
+            };
             let next = match has_only_its_founder(record) {
                 true => self.next_step(record, report, fits).or_else(|| self.next_step(record, report, |_| true)),
                 false => self.next_step(record, report, has_room),

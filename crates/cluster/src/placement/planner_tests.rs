@@ -19,6 +19,7 @@ struct Model {
     down: BTreeSet<MemberId>,
     /// These members are down or have a frozen disk, and are still eligible.
     unresponsive: BTreeSet<MemberId>,
+    partly_connected: BTreeSet<MemberId>,
     shrunk: BTreeSet<MemberId>,
     room: BTreeMap<MemberId, u64>,
     reports: BTreeMap<GroupId, ShardReport>,
@@ -43,6 +44,7 @@ impl Model {
             successors: BTreeMap::new(),
             down: BTreeSet::new(),
             unresponsive: BTreeSet::new(),
+            partly_connected: BTreeSet::new(),
             shrunk: BTreeSet::new(),
             room: BTreeMap::new(),
             reports: (1..=12).map(|group| (GroupId(group), report.clone())).collect(),
@@ -78,6 +80,7 @@ impl Model {
             eligible: &self.eligible(),
             connected: &connected,
             unresponsive: &self.unresponsive,
+            partly_connected: &self.partly_connected,
             lost: &self.down,
             room: &self.room,
             reports: &self.reports,
@@ -236,6 +239,19 @@ fn a_replacement_that_is_not_yet_eligible_gets_only_the_shards_of_its_predecesso
 }
 
 #[test]
+fn a_partly_connected_node_receives_only_the_shards_that_lack_a_replica() {
+    let mut model = Model::new(3, 3, 6);
+    model.members.push(member(4));
+    model.partly_connected = [1, 4].map(member).into();
+    model.shards = 16;
+    (0..50).for_each(|round| model.step(round == 0));
+    assert_eq!((model.copies, model.rules.shards.len()), (0, 12));
+    model.down.insert(member(2));
+    model.converge();
+    assert!(model.rules.shards.values().all(|record| record.replicas == [1, 3, 4].map(member)));
+}
+
+#[test]
 fn a_shard_keeps_absent_replicas_if_nothing_can_replace_them() {
     let mut model = Model::new(4, 3, 4);
     model.converge();
@@ -261,6 +277,7 @@ fn the_replicas_of_a_shrunk_node_do_not_wait_for_a_node_that_may_return() {
         eligible: &except(shrunk),
         connected: &except(absent),
         unresponsive: &BTreeSet::new(),
+        partly_connected: &BTreeSet::new(),
         lost: &BTreeSet::new(),
         room: &model.room,
         reports: &model.reports,

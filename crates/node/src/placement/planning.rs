@@ -71,6 +71,7 @@ pub(crate) fn changes(
         successors: &successors,
         connected: &connected,
         unresponsive: &peers.unresponsive_nodes(),
+        partly_connected: &shards.membership().disconnected_pairs().into_iter().flatten().collect(),
         lost: &shards.membership().lost_members(),
         reports: &reports,
         recoveries: &recoveries,

@@ -443,6 +443,15 @@ impl Membership {
         }
     }
 
+    /// The pairs of running members that are not connected to each other. Standbys and shrunk nodes do not count, so `shrink` can
+    /// empty a node that lacks connections.
+    pub fn disconnected_pairs(&self) -> Vec<[MemberId; 2]> {
+        let map = self.shard_map();
+        let mut members = map.rules.without_standbys(&self.peers.members());
+        members.retain(|member| !map.rules.shrunk.contains(member));
+        self.peers.links().missing_between(&members)
+    }
+
     /// The members that this node has not reached for `cluster.lost_after`.
     pub fn lost_members(&self) -> BTreeSet<MemberId> {
         self.lost.read().for_this_node.clone()

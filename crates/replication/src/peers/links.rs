@@ -30,6 +30,14 @@ impl Links {
         !self.is_running(node) || (others().count() > 1 && linked * 2 < others().count())
     }
 
+    /// The pairs of running `members` that have no link to each other.
+    pub(crate) fn missing_between(&self, members: &[MemberId]) -> Vec<[MemberId; 2]> {
+        let running = Vec::from_iter(members.iter().copied().filter(|node| self.is_running(*node)));
+        let pairs =
+            running.iter().enumerate().flat_map(|(at, one)| running[at + 1..].iter().map(|other| [*one, *other]));
+        pairs.filter(|[one, other]| !self.may_be_linked(*one, *other)).collect()
+    }
+
     pub(crate) fn is_running(&self, node: MemberId) -> bool {
         self.0.contains_key(&node) || self.0.values().any(|links| links.contains(&node))
     }
