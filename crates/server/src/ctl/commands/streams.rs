@@ -101,7 +101,7 @@ const STREAMS: &[Command] = &[
         "[-p <vhost>] <stream> <node>",
         2,
         2,
-        "No-op: every node has a replica of every stream",
+        "No-op: replicas are placed per shard",
         "Adding a replica for stream {0} on node {1}...",
     ),
     command(
