@@ -786,13 +786,14 @@ fn a_reset_keeps_the_messages_that_a_node_has_received_since_its_recovery() {
     cluster.is_whole();
     (0..3).for_each(|number| cluster.stop(number));
     let (succeeded, report) = recover(&cluster, data_dir(&cluster, 0), &["--yes"]);
-    assert!(succeeded && report.contains("Shovels and federation links"), "{report}");
+    assert!(succeeded, "{report}");
     cluster.start_one(0);
     fill(cluster.node(0), "orders", "quorum", 7);
     cluster.node(0).ctl_ok(&["stop_app"]);
     let notice = cluster.node(0).ctl_ok(&["reset"]);
     assert!(notice.contains("before-reset-1"), "{notice}");
     Wire::open(&Node::start_as(Setup::on(&data_dir(&cluster, 0).join("before-reset-1")))).has_ready("orders", 7);
+    assert!(report.contains("Shovels and federation links"), "{report}");
 }
 
 #[test]
