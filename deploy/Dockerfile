@@ -4,7 +4,7 @@
 #
 # The image replaces RabbitMQ's: it has the same user, directories, programs, entry point and variables.
 
-FROM rust:1.95-slim-bookworm AS toolchain
+FROM rust:1.100-slim-bookworm AS toolchain
 # The memory allocator and rabbitmqadmin's cryptography are written in C.
 RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev make && rm -rf /var/lib/apt/lists/*
 WORKDIR /source

@@ -12,10 +12,10 @@ jobs:
     timeout-minutes: 180
     container:
       # The binary must not need a newer C library than the image's.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0
           persist-credentials: false
@@ -35,7 +35,7 @@ jobs:
           deploy/pgo.sh "target/$(uname -m)-unknown-linux-gnu/release/warrenmq" deploy/tarball.sh target/packages
           cd target/packages
           sha256sum warrenmq[-_]* >SHA256SUMS
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: packages
           path: target/packages
@@ -45,7 +45,7 @@ jobs:
     permissions:
       contents: write
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           name: packages
       - run: >-

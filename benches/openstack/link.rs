@@ -60,8 +60,7 @@ pub(crate) async fn keep(
     offered: watch::Sender<Option<mpsc::Sender<Outgoing>>>,
     sending: Sending,
 ) {
-    for attempt in 0_usize.. {
-        let uri = &region.uris[(number + attempt) % region.uris.len()];
+    for uri in region.uris.iter().cycle().skip(number % region.uris.len()) {
         if let Ok(Ok(client)) = timeout(TIMEOUT, open(&region, uri, &queues)).await {
             let (sender, outgoing) = mpsc::channel(MAX_WAITING_PUBLISHES);
             offered.send_replace(Some(sender));

@@ -1,7 +1,5 @@
 """A Celery application. QUEUE_TYPE selects quorum queues (the default) or classic queues."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

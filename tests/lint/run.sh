@@ -42,16 +42,17 @@ fi
 case $language in
   shell) shellcheck "${files[@]}" ;;
   python)
-    ruff check --no-cache --isolated --select E,F,W,B --line-length 120 "${files[@]}"
-    mypy --strict --cache-dir /dev/null benches/growth tests/lint/structure.py
-    mypy --strict --cache-dir /dev/null benches/cluster.py benches/cluster_modes
-    mypy --config-file tests/lint/mypy.ini examples/{python,reliable,celery,openstack,tracing}/*.py tests/{guides,deploy}/*.py
+    version=$(<.python-version)
+    ruff check --no-cache --isolated --target-version "py${version/./}" --select E,F,W,B --line-length 120 "${files[@]}"
+    mypy --python-version "$version" --strict --cache-dir /dev/null benches/growth tests/lint/structure.py
+    mypy --python-version "$version" --strict --cache-dir /dev/null benches/cluster.py benches/cluster_modes
+    mypy --python-version "$version" --config-file tests/lint/mypy.ini examples/{python,reliable,celery,openstack,tracing}/*.py tests/{guides,deploy}/*.py
     ;;
   go)
     gofmt -d "${files[@]}" | (! grep .)
     dirname "${files[@]}" | sort -u | while read -r directory; do (cd "$directory" && go vet .); done
     ;;
-  java) checkstyle -c tests/lint/checkstyle.xml "${files[@]}" ;;
+  java) java -cp "$(<tests/lint/target/classpath)" com.puppycrawl.tools.checkstyle.Main -c tests/lint/checkstyle.xml "${files[@]}" ;;
   javascript)
     tests/lint/node_modules/.bin/eslint --config tests/lint/eslint.config.js "${files[@]}"
     tests/lint/node_modules/.bin/prettier --config tests/page/.prettierrc.json --check "${files[@]}"

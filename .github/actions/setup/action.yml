@@ -1,5 +1,5 @@
 name: Set up
-description: Installs the toolchains that Debian 12 lacks. ./test installs everything else.
+description: Installs Go, Node.js, Java, Maven and micromamba. ./test installs Python and everything else.
 runs:
   using: composite
   steps:
@@ -8,13 +8,27 @@ runs:
       shell: bash
     - run: rustup component add clippy rustfmt llvm-tools
       shell: bash
-    - uses: actions/setup-go@v5
+    - uses: actions/setup-go@v7
       with:
         go-version-file: tests/clients/go/go.mod
         cache: false
-    - uses: actions/setup-node@v4
+    - uses: actions/setup-node@v7
       with:
-        node-version: 20
-    - uses: mamba-org/setup-micromamba@v2
+        node-version: 26
+    - uses: actions/setup-java@v6
+      with:
+        distribution: temurin
+        java-version: 25
+    # Debian's Maven is too old for the builds. It only downloads the required release.
+    - run: |
+        apt-get update -qq
+        apt-get install -y -qq --no-install-recommends maven
+        mvn --batch-mode --quiet dependency:copy -Dartifact="org.apache.maven:apache-maven:$MAVEN_VERSION:tar.gz:bin" -DoutputDirectory="$RUNNER_TEMP"
+        tar -xzf "$RUNNER_TEMP/apache-maven-$MAVEN_VERSION-bin.tar.gz" -C "$RUNNER_TEMP"
+        echo "$RUNNER_TEMP/apache-maven-$MAVEN_VERSION/bin" >>"$GITHUB_PATH"
+      shell: bash
+      env:
+        MAVEN_VERSION: 3.10.3
+    - uses: mamba-org/setup-micromamba@v3
       with:
         init-shell: none

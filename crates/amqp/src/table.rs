@@ -208,7 +208,7 @@ mod tests {
 
     #[test]
     fn nesting_is_allowed_to_the_limit_and_refused_above() {
-        for letter in [b'F', b'A'] {
+        for letter in *b"FA" {
             assert_eq!(check_entries(&nested(letter, MAX_TABLE_DEPTH)), Ok(()));
             assert_eq!(check_entries(&nested(letter, MAX_TABLE_DEPTH + 1)), Err(TableError::TooDeep));
         }
@@ -216,7 +216,7 @@ mod tests {
 
     #[test]
     fn bomb_of_20_000_levels_is_refused() {
-        for letter in [b'F', b'A'] {
+        for letter in *b"FA" {
             let bomb = nested(letter, 20_000);
             assert_eq!(check_entries(&bomb), Err(TableError::TooDeep));
             // And what reads tables without a check comes back too.

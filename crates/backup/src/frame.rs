@@ -92,8 +92,8 @@ impl Header {
         bytes[..4].copy_from_slice(&(self.kind as u32).to_le_bytes());
         bytes[4..8].copy_from_slice(&self.length.to_le_bytes());
         let Span { queue, first, end, count } = self.span;
-        for (field, number) in bytes[8..40].chunks_exact_mut(8).zip([queue, first, end, count]) {
-            field.copy_from_slice(&number.to_le_bytes());
+        for (field, number) in bytes[8..40].as_chunks_mut().0.iter_mut().zip([queue, first, end, count]) {
+            *field = number.to_le_bytes();
         }
         bytes[40..FIELD_BYTES].copy_from_slice(&self.checksum.to_le_bytes());
         let checksum = crc32c::crc32c(&bytes[..FIELD_BYTES]);

@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use amqp::{AMQPValue, FieldTable};
-use support::{Client, Declare, node, settings};
+use inboxes::MetadataInput;
+use metadata::{Change, Op};
+use support::{Client, Declare, node, node_with_broker, settings};
 use warrenmq_broker as broker;
 
 fn table(name: &str, value: i32) -> FieldTable {
@@ -272,4 +274,29 @@ fn declares_of_ten_connections() {
     let start = Instant::now();
     node(settings(dir.path()), |_| async {});
     println!("start with {} queues: {:?}", 10 * EACH, start.elapsed());
+}
+
+#[test]
+fn a_declaration_gives_a_delayed_exchange_its_deleted_queues_again() {
+    let dir = tempfile::tempdir().expect("a directory");
+    node_with_broker(settings(dir.path()), |address, broker| async move {
+        let mut delayed = Declare::durable();
+        delayed.arguments.insert("x-delayed-type".into(), AMQPValue::LongString("fanout".into()));
+        let mut client = Client::connect(address).await;
+        client.exchange("later", "x-delayed-message", delayed.clone()).await.expect("declared");
+        let vhost = broker.node().vhost("/").expect("the default virtual host");
+        let first_queue = || vhost.read().delays_of("later").map(|ranges| ranges[0].id);
+        // A shard reports this after a recovery, if the metadata has missed the deletion of the exchange.
+        let op = Op::DeleteQueue { id: first_queue().expect("the exchange has queues") };
+        broker
+            .node()
+            .metadata()
+            .send(MetadataInput::Change { change: Change { vhost: "/".into(), op }, reply_to: None });
+        while first_queue().is_some() {
+            tokio::task::yield_now().await;
+        }
+
+        client.exchange("later", "x-delayed-message", delayed).await.expect("declared");
+        assert!(first_queue().is_some());
+    });
 }

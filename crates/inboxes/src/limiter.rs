@@ -49,7 +49,7 @@ impl Limiter {
     /// Takes `count` places if at least one is free, and parks the consumer otherwise.
     fn take(&self, consumer: u32, count: u32) -> bool {
         let take = |used: u32| (used < self.limit() || !self.is_limited()).then(|| used + count);
-        self.or_park(consumer, || self.used.fetch_update(Ordering::SeqCst, Ordering::SeqCst, take).ok()).is_some()
+        self.or_park(consumer, || self.used.try_update(Ordering::SeqCst, Ordering::SeqCst, take).ok()).is_some()
     }
 
     /// How many places are free.
@@ -73,7 +73,7 @@ impl Limiter {
     /// Frees places. The caller resumes parked consumers.
     pub fn give_back(&self, count: u32) {
         let give = |used: u32| Some(used.saturating_sub(count));
-        let _ = self.used.fetch_update(Ordering::SeqCst, Ordering::SeqCst, give);
+        let _ = self.used.try_update(Ordering::SeqCst, Ordering::SeqCst, give);
     }
 
     /// Removes the parked consumer that follows `previous` in round-robin order.

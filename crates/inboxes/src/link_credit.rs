@@ -28,7 +28,7 @@ impl LinkCredit {
             let (limit, used) = split(both);
             change(limit, used).map(|(limit, used)| join(limit, used))
         };
-        self.0.fetch_update(Ordering::SeqCst, Ordering::SeqCst, change).ok().map(split)
+        self.0.try_update(Ordering::SeqCst, Ordering::SeqCst, change).ok().map(split)
     }
 
     /// The client takes messages up to this count. The caller resumes the consumer then.

@@ -46,7 +46,7 @@ impl TransactionMemory {
         let is_guaranteed = self.bytes == 0 || self.bytes + bytes <= GUARANTEED_BYTES;
         let total = self.total.get_or_insert_with(|| Arc::clone(&node.alarms().transaction_bytes));
         let add = |total: u64| Some(total + bytes).filter(|sum| is_guaranteed || *sum <= limit);
-        total.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).map_err(|_| limit)?;
+        total.try_update(Ordering::Relaxed, Ordering::Relaxed, add).map_err(|_| limit)?;
         self.bytes += bytes;
         Ok(())
     }

@@ -178,7 +178,7 @@ impl Machine {
 
     /// The whole state, or without the bodies that a receiver has.
     pub fn encode(&self, have: &[u8]) -> Bytes {
-        let held: BTreeSet<u64> = have.chunks_exact(8).map(number).collect();
+        let held: BTreeSet<u64> = have.as_chunks::<8>().0.iter().map(|bytes| number(bytes)).collect();
         let mut out = Vec::new();
         let put = |out: &mut Vec<u8>, number: u64| out.extend_from_slice(&number.to_le_bytes());
         for head in [self.applied, self.history, self.clients.len() as u64] {

@@ -61,7 +61,7 @@ pub(crate) fn read(index: &dyn File, segment_bytes: u64) -> io::Result<Vec<Place
     let mut buffer = vec![0; bytes];
     let read = index.read_at(&mut buffer, 0)?;
     let mut places: Vec<Place> = Vec::with_capacity(read / PLACE_BYTES);
-    for place in buffer[..read].chunks_exact(PLACE_BYTES).map(Place::decode) {
+    for place in buffer[..read].as_chunks::<PLACE_BYTES>().0.iter().map(|bytes| Place::decode(bytes)) {
         let follows = |place: &Place| {
             let last = places.last();
             place.position < segment_bytes

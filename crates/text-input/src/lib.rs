@@ -96,7 +96,7 @@ fn utf16_units(bytes: &[u8]) -> Option<Vec<u16>> {
         [0xFE, 0xFF, ..] => u16::from_be_bytes,
         _ => return None,
     };
-    Some(bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect())
+    Some(bytes.as_chunks().0.iter().copied().map(unit).collect())
 }
 
 fn without_boms(text: &str) -> String {

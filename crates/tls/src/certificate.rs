@@ -197,11 +197,11 @@ fn text(value: &Any<'_>) -> String {
     match value.tag() {
         Tag::T61String => bytes.iter().map(|byte| char::from(*byte)).collect(),
         Tag::BmpString => {
-            let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| u16::from_be_bytes([pair[0], pair[1]])).collect();
+            let units: Vec<u16> = bytes.as_chunks().0.iter().copied().map(u16::from_be_bytes).collect();
             String::from_utf16_lossy(&units)
         }
         Tag::UniversalString => {
-            let characters = bytes.chunks_exact(4).map(|four| u32::from_be_bytes([four[0], four[1], four[2], four[3]]));
+            let characters = bytes.as_chunks().0.iter().copied().map(u32::from_be_bytes);
             characters.map(|code| char::from_u32(code).unwrap_or(char::REPLACEMENT_CHARACTER)).collect()
         }
         _ => String::from_utf8_lossy(bytes).into_owned(),

@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::path::Path;
 
-use pkcs8::EncryptedPrivateKeyInfo;
+use pkcs8::EncryptedPrivateKeyInfoRef;
 use tokio_rustls::rustls::RootCertStore;
 use tokio_rustls::rustls::pki_types::pem::{Error, PemObject as _};
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
@@ -70,7 +70,7 @@ pub fn private_key(path: &Path, password: Option<&str>) -> Result<PrivateKeyDer<
     // The reader knows no encrypted keys. Theirs is the same block with another name.
     let block = text.replace(ENCRYPTED_KEY, "PRIVATE KEY-----");
     let encrypted = PrivatePkcs8KeyDer::from_pem_slice(block.as_bytes()).map_err(|error| format!("{file}: {error}"))?;
-    let encrypted = EncryptedPrivateKeyInfo::try_from(encrypted.secret_pkcs8_der())
+    let encrypted = EncryptedPrivateKeyInfoRef::try_from(encrypted.secret_pkcs8_der())
         .map_err(|error| format!("{file}: unsupported encrypted key format: {error}"))?;
     let key = encrypted.decrypt(password).map_err(|error| {
         format!("{file}: cannot decrypt the key: the password is wrong, or the cipher is not supported ({error})")

@@ -1,7 +1,8 @@
 module warrenmq.test/clients
 
-go 1.25
+go 1.27
 
-require github.com/rabbitmq/amqp091-go v1.16.0
-
-require github.com/Azure/go-amqp v1.7.0
+require (
+	github.com/Azure/go-amqp v1.7.0
+	github.com/rabbitmq/amqp091-go v1.17.0
+)

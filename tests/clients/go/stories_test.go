@@ -285,17 +285,15 @@ func TestErrorsCloseTheChannelOnly(t *testing.T) {
 	publishAll(t, channel, queue, "still open")
 }
 
-func TestPrefetchInBytesClosesTheConnection(t *testing.T) {
+func TestImmediatePublishClosesTheConnection(t *testing.T) {
 	connection := connect(t)
 	channel := openChannel(t, connection)
 	closed := connection.NotifyClose(make(chan *amqp.Error, 1))
-	if err := channel.Qos(0, 10, false); err == nil {
-		t.Fatal("a prefetch in bytes was taken")
-	}
+	check(t, channel.Publish("", name("immediate"), false, true /* immediate */, amqp.Publishing{}))
 	select {
 	case err := <-closed:
 		equal(t, "code", err.Code, 540)
-		equal(t, "text", err.Reason, "NOT_IMPLEMENTED - prefetch_size!=0 (10)")
+		equal(t, "text", err.Reason, "NOT_IMPLEMENTED - immediate=true")
 	case <-time.After(patience):
 		t.Fatal("the connection was not closed")
 	}

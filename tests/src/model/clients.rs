@@ -109,8 +109,8 @@ impl Clients {
             self.poll_or_sleep();
             waited += started.elapsed().min(MAX_COUNTED_DELAY);
             let mut has_progressed = false;
-            for id in std::mem::replace(&mut delivered, self.history.deliveries.len())..delivered {
-                let delivery = &self.history.deliveries[id];
+            for delivery in &self.history.deliveries[std::mem::replace(&mut delivered, self.history.deliveries.len())..]
+            {
                 has_progressed |= seen.insert((delivery.request, delivery.message));
             }
             let outstanding = self.outstanding().count();

@@ -106,7 +106,7 @@ impl Value {
 
     fn entry(&self, key: &str) -> &Value {
         let Value::Map(items) = self else { return &Value::Null };
-        let found = items.chunks_exact(2).find(|pair| matches!(&pair[0], Value::String(name) if name == key));
+        let found = items.as_chunks::<2>().0.iter().find(|pair| matches!(&pair[0], Value::String(name) if name == key));
         found.map_or(&Value::Null, |pair| &pair[1])
     }
 

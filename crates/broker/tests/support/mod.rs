@@ -14,16 +14,24 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
 use warrenmq_broker::{Acceptor, Broker, Settings};
 
-/// Longer than anything takes that works.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// A scenario that takes longer counts as hung.
+const SCENARIO_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Settings of a node in a directory.
 pub(crate) fn settings(dir: &Path) -> Settings {
     Settings { data_dir: dir.to_path_buf(), shards: 2, durable_shards: 3, ..Settings::default() }
 }
 
-/// Runs a node while `story` lasts, and lets go of its data directory. Nothing is told to the node before it ends, as in a crash.
-pub(crate) fn node<F: Future<Output = ()>>(settings: Settings, story: impl FnOnce(SocketAddr) -> F) {
+/// Runs a node for the duration of `scenario`, and releases its data directory. The node ends without a shutdown, as in a crash.
+pub(crate) fn node<F: Future<Output = ()>>(settings: Settings, scenario: impl FnOnce(SocketAddr) -> F) {
+    node_with_broker(settings, |address, _| scenario(address));
+}
+
+/// The same, with access to the broker.
+pub(crate) fn node_with_broker<F: Future<Output = ()>>(
+    settings: Settings,
+    scenario: impl FnOnce(SocketAddr, Arc<Broker>) -> F,
+) {
     let lock_path = settings.data_dir.join("lock");
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime");
@@ -32,8 +40,8 @@ pub(crate) fn node<F: Future<Output = ()>>(settings: Settings, story: impl FnOnc
         broker.ready().await.expect("it can serve clients");
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("it is bound");
-        tokio::spawn(accept(listener, broker));
-        tokio::time::timeout(PATIENCE, story(address)).await.expect("the story ends");
+        tokio::spawn(accept(listener, Arc::clone(&broker)));
+        tokio::time::timeout(SCENARIO_TIMEOUT, scenario(address, broker)).await.expect("the scenario ends");
     });
     drop(runtime);
     // The log writer can hold the last reference to the node, and with it the lock on the data directory.

@@ -16,7 +16,7 @@
 use std::{collections::VecDeque, fmt};
 
 use bytes::Bytes;
-use hmac::{Hmac, Mac};
+use hmac::{Hmac, KeyInit as _, Mac};
 use sha2::Sha256;
 
 use crate::{

@@ -181,7 +181,7 @@ impl Lease {
         if self.granted.is_some() {
             None
         } else if self.waiting.is_empty() {
-            Some(self.check_at).filter(|_| self.until > now)
+            (self.until > now).then_some(self.check_at)
         } else {
             Some(self.requested_at.map_or(now, |requested_at| requested_at + lease / RENEWAL_DIVISOR))
         }

@@ -68,7 +68,7 @@ impl DistributionDraft {
             }
             ("-ssl_dist_optfile", [path, ..]) => self.options_file = Some(path.into()),
             ("-ssl_dist_opt", _) => {
-                for option in words.chunks_exact(2) {
+                for option in words.as_chunks::<2>().0 {
                     let (side, name) = option[0].split_once('_').unwrap_or_default();
                     self.options.insert((side.to_owned(), name.to_owned()), option[1].to_owned());
                 }

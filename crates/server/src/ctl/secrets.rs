@@ -6,7 +6,7 @@
 //! This node's configuration takes no encrypted values; who moves from RabbitMQ gets at theirs with `decode`.
 
 use aes::cipher::block_padding::Pkcs7;
-use aes::cipher::{BlockDecryptMut as _, BlockEncryptMut as _, KeyIvInit as _};
+use aes::cipher::{BlockModeDecrypt as _, BlockModeEncrypt as _, KeyIvInit as _};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use pbkdf2::pbkdf2_hmac;
@@ -68,11 +68,11 @@ impl Scheme {
         let key = self.key(passphrase, salt);
         let encrypted = match key.len() {
             16 => cbc::Encryptor::<aes::Aes128>::new_from_slices(&key, vector)
-                .map(|it| it.encrypt_padded_vec_mut::<Pkcs7>(text)),
+                .map(|it| it.encrypt_padded_vec::<Pkcs7>(text)),
             24 => cbc::Encryptor::<aes::Aes192>::new_from_slices(&key, vector)
-                .map(|it| it.encrypt_padded_vec_mut::<Pkcs7>(text)),
+                .map(|it| it.encrypt_padded_vec::<Pkcs7>(text)),
             _ => cbc::Encryptor::<aes::Aes256>::new_from_slices(&key, vector)
-                .map(|it| it.encrypt_padded_vec_mut::<Pkcs7>(text)),
+                .map(|it| it.encrypt_padded_vec::<Pkcs7>(text)),
         };
         BASE64.encode([&random[..], &encrypted.expect("lengths of the cipher")].concat())
     }
@@ -85,15 +85,15 @@ impl Scheme {
         match key.len() {
             16 => cbc::Decryptor::<aes::Aes128>::new_from_slices(&key, vector)
                 .ok()?
-                .decrypt_padded_vec_mut::<Pkcs7>(text)
+                .decrypt_padded_vec::<Pkcs7>(text)
                 .ok(),
             24 => cbc::Decryptor::<aes::Aes192>::new_from_slices(&key, vector)
                 .ok()?
-                .decrypt_padded_vec_mut::<Pkcs7>(text)
+                .decrypt_padded_vec::<Pkcs7>(text)
                 .ok(),
             _ => cbc::Decryptor::<aes::Aes256>::new_from_slices(&key, vector)
                 .ok()?
-                .decrypt_padded_vec_mut::<Pkcs7>(text)
+                .decrypt_padded_vec::<Pkcs7>(text)
                 .ok(),
         }
     }

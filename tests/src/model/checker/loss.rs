@@ -11,14 +11,14 @@ pub(super) fn lost_messages(model: &Model<'_>) -> Vec<Violation> {
     let mut found = Vec::new();
     for (message, publish) in history.publishes.iter().enumerate() {
         let is_confirmed = publish.confirmed != NEVER && publish.returned == NEVER;
-        for queue in 0..history.queues.len() {
+        for (queue, spec) in history.queues.iter().enumerate() {
             let copy = Copy { message, queue, origin: None };
             if matches!(publish.route, Route::Queue(other) if other != queue) {
                 continue;
             }
             let is_owed = !model.deliveries_of(copy).is_empty() || (is_confirmed && model.must_route(publish, queue));
             if is_owed && !is_accounted_for(model, copy) {
-                let (name, seen) = (&history.queues[queue].name, model.deliveries_of(copy));
+                let (name, seen) = (&spec.name, model.deliveries_of(copy));
                 found.push(violation(
                     Rule::Lost,
                     format!("message {message} in queue {queue} ({name}), deliveries {seen:?}"),

@@ -48,8 +48,9 @@ impl OutgoingStreams {
             let copy = stream.copy();
             for (number, (first_offset, bytes)) in copy.segments().enumerate() {
                 let mut header = [0xFF; HEADER_BYTES];
-                for (place, field) in header[MARK.len()..].chunks_exact_mut(8).zip([id.0, first_offset, bytes]) {
-                    place.copy_from_slice(&field.to_le_bytes());
+                for (place, field) in header[MARK.len()..].as_chunks_mut().0.iter_mut().zip([id.0, first_offset, bytes])
+                {
+                    *place = field.to_le_bytes();
                 }
                 let from = end;
                 end += HEADER_BYTES as u64 + bytes;
