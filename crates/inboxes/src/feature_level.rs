@@ -71,6 +71,8 @@ impl FeatureLevel {
     pub const IGNORED_TTL: Self = Self(21);
     /// [`queue::Batch::logs_rejections`].
     pub const LOGGED_REJECTIONS: Self = Self(22);
+    /// Reads of a remote stream that return the chunk headers too.
+    pub const CHUNK_HEADERS: Self = Self(23);
     /// The level of this build.
-    pub const CURRENT: Self = Self::LOGGED_REJECTIONS;
+    pub const CURRENT: Self = Self::CHUNK_HEADERS;
 }

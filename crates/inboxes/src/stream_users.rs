@@ -15,7 +15,7 @@ pub enum Notice {
     SingleActive { subscription: u8, is_active: bool },
     /// A stream that it uses is deleted, or restarted.
     Gone(QueueId),
-    /// This node's replica of a stream has closed. Subscriptions need that replica, but publishers do not.
+    /// This node's replica of a stream has closed or become outdated. Its subscriptions continue from another node.
     ReplicaClosed(QueueId),
 }
 

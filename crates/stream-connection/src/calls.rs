@@ -13,6 +13,7 @@ use stream_protocol::{Code, Key, Malformed, answer};
 use topology::auth::{Access, Permission, Resource, User};
 use topology::{QueueKind, QueueRecord};
 
+use crate::remote_reader::RemoteReader;
 use crate::subscriptions::{Wanted, offset_spec};
 use crate::task::{Connection, Phase};
 
@@ -278,11 +279,18 @@ impl Connection {
         if self.subscriptions.all.contains_key(&wanted.number) {
             return Code::SubscriptionIdExists;
         }
-        // As on RabbitMQ, a subscription needs a replica. The metadata response names the nodes that have one.
-        if !self.can_resolve(&stream, offset_spec(wanted.offset)).await {
+        let from = offset_spec(wanted.offset);
+        if self.can_resolve(&stream, from).await {
+            return self.subscribe(&stream, wanted, None);
+        }
+        // As on RabbitMQ, a client must subscribe at a replica that the metadata response names. It names none if all are drained.
+        if !self.can_read_remotely() || self.has_replica_endpoint(&stream).await {
             return Code::StreamNotAvailable;
         }
-        self.subscribe(&stream, wanted)
+        match self.resolve_on_leader(&stream, from).await {
+            Some(offset) => self.subscribe(&stream, wanted, Some(RemoteReader::new(offset))),
+            None => Code::StreamNotAvailable,
+        }
     }
 
     /// Keeps how far a consumer has read. There is no answer, whatever becomes of it.

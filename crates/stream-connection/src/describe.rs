@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use stream::OffsetSpec;
 use stream_protocol::Code;
 
+use crate::subscriptions::Source;
 use crate::task::Connection;
 
 /// The codes that RabbitMQ counts.
@@ -74,8 +75,11 @@ impl Connection {
             })
         };
         let consumer = |(number, subscription): (&u8, &crate::subscriptions::Subscription)| {
-            let end = self.node.shards().stream_status(subscription.stream.id).map_or(0, |status| status.next_offset);
-            let next = subscription.reader.as_ref().map(stream::Reader::next_offset);
+            let end = match &subscription.reader {
+                Some(Source::Remote(reader)) => reader.end(),
+                _ => self.node.shards().stream_status(subscription.stream.id).map(|status| status.next_offset),
+            };
+            let (end, next) = (end.unwrap_or(0), subscription.reader.as_ref().map(Source::next_offset));
             let properties: serde_json::Map<String, Value> =
                 subscription.properties.iter().map(|(name, value)| (name.clone(), value.as_str().into())).collect();
             let is_single = properties.get("single-active-consumer") == Some(&"true".into());

@@ -22,6 +22,7 @@ mod publish_budget;
 mod publish_lease;
 mod publishers;
 mod queries;
+mod remote_reader;
 mod single_active;
 mod socket;
 mod stream_client;

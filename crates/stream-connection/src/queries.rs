@@ -64,8 +64,13 @@ impl Connection {
         self.ask_leader(&stream, StreamLookup::Chunk(offset, filter), deadline).await?.ok_or(Code::NoOffset)
     }
 
+    /// The offset of a start position on the stream's leader. Returns `None` if no leader responds in time.
+    pub(crate) async fn resolve_on_leader(&mut self, stream: &QueueRecord, offset: stream::OffsetSpec) -> Option<u64> {
+        self.ask_leader(stream, StreamLookup::Position(offset), Instant::now() + QUERY_TIMEOUT).await.ok()?
+    }
+
     /// Reads from the local replica. Returns `None` if this node has none, or if it closes before the read has ended.
-    fn read_replica<T>(&self, stream: &QueueRecord, read: impl FnOnce(&Arc<Stream>) -> T) -> Option<T> {
+    pub(crate) fn read_replica<T>(&self, stream: &QueueRecord, read: impl FnOnce(&Arc<Stream>) -> T) -> Option<T> {
         let shards = self.node.shards();
         let replica = (!shards.is_remote_stream(stream)).then(|| shards.stream(stream))?;
         let result = read(&replica);

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
-use std::task::Context;
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use inboxes::Notice;
+use inboxes::{FeatureLevel, Notice};
 use metadata::Counted;
 use queue::QueueId;
 use stream::{FilterSpec, OffsetSpec, ReadError, Reader};
@@ -17,6 +17,7 @@ use topology::QueueRecord;
 
 use crate::groups::{GroupKey, Member};
 use crate::output::ChunkData;
+use crate::remote_reader::{ReadPermits, RemoteReader};
 use crate::single_active::SingleActive;
 use crate::task::{Connection, OUTPUT_HIGH, Phase};
 
@@ -27,6 +28,25 @@ const READ_RETRY: Duration = Duration::from_secs(1);
 /// Properties that are filter values begin with it.
 const FILTER: &str = "filter.";
 
+/// Where a subscription reads its chunks.
+#[derive(Debug)]
+pub(crate) enum Source {
+    /// This node's replica.
+    Local(Reader),
+    /// The replica of another node.
+    Remote(RemoteReader),
+}
+
+impl Source {
+    /// The offset from which the next chunk is searched.
+    pub(crate) fn next_offset(&self) -> u64 {
+        match self {
+            Self::Local(reader) => reader.next_offset(),
+            Self::Remote(reader) => reader.next_offset(),
+        }
+    }
+}
+
 /// A subscription.
 #[derive(Debug)]
 pub(crate) struct Subscription {
@@ -35,7 +55,7 @@ pub(crate) struct Subscription {
     pub(crate) offset: OffsetSpec,
     filter: Option<FilterSpec>,
     /// None while it waits for its turn among single active consumers.
-    pub(crate) reader: Option<Reader>,
+    pub(crate) reader: Option<Source>,
     pub(crate) credit: u32,
     pub(crate) properties: Vec<(String, String)>,
     group: Option<GroupKey>,
@@ -73,6 +93,7 @@ pub(crate) struct Subscriptions {
     /// By correlation.
     asked: BTreeMap<u32, Asked>,
     next_correlation: u32,
+    remote_reads: ReadPermits,
 }
 
 impl Subscriptions {
@@ -86,7 +107,12 @@ impl Subscriptions {
 
     /// Frees the read buffers of all subscriptions.
     pub(crate) fn release_read_ahead(&mut self) {
-        self.all.values_mut().filter_map(|it| it.reader.as_mut()).for_each(Reader::release_buffer);
+        for source in self.all.values_mut().filter_map(|it| it.reader.as_mut()) {
+            match source {
+                Source::Local(reader) => reader.release_buffer(),
+                Source::Remote(reader) => reader.release_reserved(),
+            }
+        }
     }
 
     /// When something is due.
@@ -141,8 +167,14 @@ impl Connection {
         is_current && !shards.is_remote_stream(stream)
     }
 
-    /// Begins a subscription to a stream that the user may read. Its number is free.
-    pub(crate) fn subscribe(&mut self, stream: &Arc<QueueRecord>, wanted: &Wanted<'_>) -> Code {
+    /// Begins a subscription to a stream that the user may read. Its number is free. Without `remote`, it reads the local replica.
+    pub(crate) fn subscribe(
+        &mut self,
+        stream: &Arc<QueueRecord>,
+        wanted: &Wanted<'_>,
+        remote: Option<RemoteReader>,
+    ) -> Code {
+        let is_local = remote.is_none();
         let Wanted { number, offset, credit, properties } = *wanted;
         let is_single_active = properties.get("single-active-consumer") == Some("true");
         let group = match (is_single_active, properties.get("name")) {
@@ -161,7 +193,7 @@ impl Connection {
             stream: Arc::clone(stream),
             offset: offset_spec(offset),
             filter: filter_spec(properties),
-            reader: None,
+            reader: remote.filter(|_| group.is_none()).map(Source::Remote),
             credit: credit.into(),
             properties: properties.map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
             is_active: group.is_none(),
@@ -169,9 +201,9 @@ impl Connection {
             consumed: 0,
             retry_at: None,
         };
-        if subscription.group.is_none() {
+        if is_local && subscription.group.is_none() {
             match self.node.shards().stream(stream).reader(subscription.offset, subscription.filter.clone()) {
-                Ok(reader) => subscription.reader = Some(reader),
+                Ok(reader) => subscription.reader = Some(Source::Local(reader)),
                 Err(error) => {
                     tracing::error!(stream = &*stream.name, "cannot read a stream: {error}");
                     return Code::StreamNotAvailable;
@@ -180,7 +212,7 @@ impl Connection {
         }
         self.subscriptions.all.insert(number, subscription);
         self.begin_to_use(stream);
-        if self.node.shards().is_remote_stream(stream) {
+        if is_local && self.node.shards().is_remote_stream(stream) {
             // The replica has closed at this moment.
             self.notices.send(Notice::Gone(stream.id));
         }
@@ -252,7 +284,11 @@ impl Connection {
     /// Delivers the next chunk of a subscription.
     fn deliver_to(&mut self, number: u8, context: &mut Context<'_>) -> Step {
         let Some(subscription) = self.subscriptions.all.get_mut(&number) else { return Step::Idle };
-        let Some(reader) = subscription.reader.as_mut().filter(|_| subscription.credit > 0) else { return Step::Idle };
+        let reader = match subscription.reader.as_mut().filter(|_| subscription.credit > 0) {
+            Some(Source::Local(reader)) => reader,
+            Some(Source::Remote(_)) => return self.deliver_remote_chunk(number, context),
+            None => return Step::Idle,
+        };
         if subscription.retry_at.is_some_and(|at| self.now < at) {
             return Step::Idle;
         }
@@ -267,8 +303,13 @@ impl Connection {
                 Ok(data) => Ok((*chunk.header(), data)),
                 Err(error) => {
                     // The retry reads the chunk again. Keeping the chunk would keep its file open.
-                    let offset = OffsetSpec::Offset(chunk.header().first_offset);
-                    reader.seek(offset).expect("only a seek to a timestamp reads the disk");
+                    let offset = chunk.header().first_offset;
+                    reader.seek(OffsetSpec::Offset(offset)).expect("only a seek to a timestamp reads the disk");
+                    // A seek in the deleted files of a closed replica ends at the end of the stream.
+                    if reader.has_ended() {
+                        subscription.reader = Some(Source::Remote(RemoteReader::new(offset)));
+                        return Step::Skipped;
+                    }
                     Err(ReadError::Io(error))
                 }
             },
@@ -297,6 +338,70 @@ impl Connection {
         Step::Delivered
     }
 
+    /// Delivers the next chunk of a subscription that reads from another node, or returns it to this node's replica.
+    fn deliver_remote_chunk(&mut self, number: u8, context: &mut Context<'_>) -> Step {
+        if let Some(reader) = self.reader_of_current_replica(number) {
+            self.subscriptions.all.entry(number).and_modify(|it| it.reader = Some(Source::Local(reader)));
+            return Step::Skipped;
+        }
+        let Some(subscription) = self.subscriptions.all.get_mut(&number) else { return Step::Idle };
+        let Some(Source::Remote(reader)) = &mut subscription.reader else { return Step::Idle };
+        if reader.is_idle() {
+            let (shards, filter) = (self.node.shards().context(), subscription.filter.clone());
+            reader.start_read(shards, &subscription.stream, filter, &self.subscriptions.remote_reads);
+        }
+        let (offset, chunk) = match reader.poll_chunk(context) {
+            Poll::Ready(Some(chunk)) => chunk,
+            Poll::Ready(None) => return Step::Skipped,
+            Poll::Pending => return Step::Idle,
+        };
+        let committed = self.wants_committed.then(|| reader.last_chunk().unwrap_or(offset));
+        let records = stream::Header::records_on_wire(&chunk).into();
+        answer::deliver(self.output.buffer(), number, committed, chunk.len());
+        self.output.data(ChunkData::Read(chunk));
+        subscription.credit -= 1;
+        if subscription.credit == 0 {
+            reader.pause(self.node.alarms());
+        }
+        subscription.consumed += records;
+        self.session.counters().add(Counted::StreamDeliver, records);
+        Step::Delivered
+    }
+
+    /// A local reader for a remote subscription between two reads, if this node has a current replica that has reached its position.
+    fn reader_of_current_replica(&self, number: u8) -> Option<Reader> {
+        let Subscription { reader: Some(Source::Remote(remote)), stream, filter, .. } =
+            self.subscriptions.all.get(&number)?
+        else {
+            return None;
+        };
+        let offset = remote.is_idle().then(|| remote.next_offset())?;
+        let reader = self.read_replica(stream, |replica| replica.reader(OffsetSpec::Offset(offset), filter.clone()));
+        reader?.ok().filter(|reader| reader.next_offset() >= offset)
+    }
+
+    /// Whether the other nodes can supply the chunks of a subscription.
+    pub(crate) fn can_read_remotely(&self) -> bool {
+        self.node.peers().all_support(FeatureLevel::CHUNK_HEADERS)
+    }
+
+    /// Continues the subscriptions to a stream from another node.
+    fn leave_replica(&mut self, stream: QueueId) {
+        let can_continue = self.can_read_remotely();
+        let mut subscriptions = self.subscriptions.all.values_mut().filter(|it| it.stream.id == stream);
+        if can_continue {
+            for subscription in subscriptions {
+                if let Some(Source::Local(reader)) = &subscription.reader {
+                    subscription.reader = Some(Source::Remote(RemoteReader::new(reader.next_offset())));
+                    subscription.retry_at = None;
+                }
+            }
+        } else if subscriptions.next().is_some() {
+            // The metadata update makes the client drop its publishers of that stream too.
+            self.stream_is_gone(stream);
+        }
+    }
+
     // ---- single active consumers, and streams that go ---------------------------------------------------------------
 
     /// Takes what others have told this connection.
@@ -307,9 +412,8 @@ impl Connection {
         for notice in notices {
             match notice {
                 Notice::SingleActive { subscription, is_active } => self.activate(subscription, is_active),
-                Notice::ReplicaClosed(stream) if self.subscriptions.all.values().all(|it| it.stream.id != stream) => {}
-                // A metadata update makes the client drop its publishers of that stream too.
-                Notice::Gone(stream) | Notice::ReplicaClosed(stream) => self.stream_is_gone(stream),
+                Notice::ReplicaClosed(stream) => self.leave_replica(stream),
+                Notice::Gone(stream) => self.stream_is_gone(stream),
             }
         }
         any
@@ -343,10 +447,18 @@ impl Connection {
         }
         let offset = offset.map_or(subscription.offset, offset_spec);
         let (stream, filter) = (Arc::clone(&subscription.stream), subscription.filter.clone());
-        let reader = match self.can_resolve(&stream, offset).await {
-            false if self.node.shards().is_remote_stream(&stream) => return self.stream_is_gone(stream.id),
-            true => self.node.shards().stream(&stream).reader(offset, filter),
-            false => Err(std::io::Error::other("this node's replica is too far behind its leader")),
+        let is_current = self.can_resolve(&stream, offset).await;
+        let local = is_current.then(|| self.read_replica(&stream, |replica| replica.reader(offset, filter)));
+        let reader = match local.flatten() {
+            Some(reader) => reader.map(Source::Local),
+            None if !is_current && !self.node.shards().is_remote_stream(&stream) => {
+                Err(std::io::Error::other("this node's replica is too far behind its leader"))
+            }
+            None if !self.can_read_remotely() => return self.stream_is_gone(stream.id),
+            None => match self.resolve_on_leader(&stream, offset).await {
+                Some(offset) => Ok(Source::Remote(RemoteReader::new(offset))),
+                None => return self.stream_is_gone(stream.id),
+            },
         };
         match (reader, self.subscriptions.all.get_mut(&number)) {
             (Ok(reader), Some(subscription)) => subscription.reader = Some(reader),

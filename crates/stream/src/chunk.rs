@@ -87,6 +87,12 @@ impl Header {
         bytes
     }
 
+    /// The number of messages in a chunk that starts with the result of [`Self::to_wire`]. It is 0 if the header is incomplete.
+    #[must_use]
+    pub fn records_on_wire(chunk: &[u8]) -> u32 {
+        chunk.first_chunk().map_or(0, |head| u32::from_be_bytes(field(head, 4)))
+    }
+
     /// As it is on disk.
     pub(crate) fn to_disk(self, filter: &[u8]) -> [u8; HEADER_BYTES] {
         let mut bytes = self.to_wire();

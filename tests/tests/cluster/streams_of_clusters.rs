@@ -245,11 +245,41 @@ fn stream_metadata_omits_a_drained_node() {
     let mut client = StreamClient::open(cluster.node(0));
     client.create("s");
     cluster.node(2).ctl_ok(&["drain"]);
-    eventually("two nodes are listed", || {
-        let streams = stream_protocol::Reader::new(b"\0\0\0\x01\0\x01s").strings().expect("one name");
-        client.0.must(&Call::Metadata { streams }).expect("an answer").fields().u32() == Ok(2)
-    });
+    eventually("two nodes are listed", || listed_nodes(&mut client) == 2);
     assert_eq!(metadata_code(&mut client), 1, "OK");
+}
+
+#[test]
+fn stream_metadata_omits_nodes_without_a_stream_listener() {
+    let configs = [WITH_STREAMS, "stream.listeners.tcp = none\n", "stream.listeners.tcp = none\n"];
+    let cluster = Cluster::start_many(&configs.map(str::to_owned), |_| ());
+    let mut client = StreamClient::open(cluster.node(0));
+    client.create("s");
+    assert_eq!(listed_nodes(&mut client), 1);
+}
+
+#[test]
+fn stream_metadata_omits_nodes_with_only_a_tls_listener_for_a_plaintext_client() {
+    let (file, key) = (tempfile::NamedTempFile::new().expect("a file"), rcgen::KeyPair::generate().expect("a key"));
+    let parameters = rcgen::CertificateParams::new(["localhost".to_owned()]).expect("a valid name");
+    let certificate = parameters.self_signed(&key).expect("a certificate");
+    fs::write(&file, certificate.pem() + &key.serialize_pem()).expect("the file is written");
+    let tls = format!(
+        "stream.listeners.ssl.default = 127.0.0.1:0\nssl_options.certfile = {0}\nssl_options.keyfile = {0}\n",
+        file.path().display()
+    );
+    let configs =
+        [WITH_STREAMS.to_owned(), format!("{WITH_STREAMS}{tls}"), format!("stream.listeners.tcp = none\n{tls}")];
+    let cluster = Cluster::start_many(&configs, |_| ());
+    let mut client = StreamClient::open(cluster.node(0));
+    client.create("s");
+    eventually("the two nodes with a plaintext listener are listed", || listed_nodes(&mut client) == 2);
+}
+
+/// The number of nodes in the metadata response for the stream `s`.
+fn listed_nodes(client: &mut StreamClient) -> u32 {
+    let streams = stream_protocol::Reader::new(b"\0\0\0\x01\0\x01s").strings().expect("one name");
+    client.0.must(&Call::Metadata { streams }).expect("a response").fields().u32().expect("a count")
 }
 
 #[test]

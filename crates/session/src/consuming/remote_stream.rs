@@ -8,7 +8,7 @@ use std::time::Duration;
 use amqp10::filter::Filters;
 use inboxes::ReadPosition;
 use runtime::background;
-use shards::{FetchedChunks, ShardContext, Shards, StreamLookup};
+use shards::{FetchedChunks, ShardContext, Shards, StreamLookup, StreamRead};
 use stream::{FilterSpec, OffsetSpec, Reader, Status};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
@@ -91,15 +91,8 @@ impl RemoteStream {
         let (guard, mut guard_dropped) = oneshot::channel();
         tokio::spawn(async move {
             let connection_permits = Arc::clone(&signal.connection_permits);
-            let (stream, filter) = (this.record.id, this.filter.clone());
-            let fetch = shards::fetch_stream_chunks(
-                &this.shards,
-                this.shard,
-                stream,
-                offset,
-                filter,
-                &connection_permits.remote,
-            );
+            let read = StreamRead { stream: this.record.id, offset, filter: this.filter.clone(), with_headers: false };
+            let fetch = shards::fetch_stream_chunks(&this.shards, this.shard, read, &connection_permits.remote);
             let (FetchedChunks { chunks, next_offset, end }, _connection_permit, read_permit) = tokio::select! {
                 biased;
                 _ = &mut guard_dropped => return,

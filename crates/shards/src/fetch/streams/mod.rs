@@ -14,13 +14,15 @@ use bytes::Bytes;
 use queue::QueueId;
 use rustc_hash::FxHashMap;
 use storage::varint;
-use stream::{FilterSpec, Status};
+use stream::Status;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use topology::{QueueRecord, ShardId};
 
-use self::protocol::{ANSWERED, FetchedChunks, MAX_STREAMS, Request, StreamLookup, take_optional, take_status};
+use self::protocol::{
+    ANSWERED, FetchedChunks, MAX_STREAMS, Request, StreamLookup, StreamRead, take_optional, take_status,
+};
 use crate::context::ShardContext;
 use crate::context::outdated_replicas::POLL_INTERVAL;
 
@@ -108,12 +110,10 @@ pub async fn look_up_in_stream(
 pub async fn fetch_stream_chunks<'a>(
     context: &'a Arc<ShardContext>,
     shard: ShardId,
-    stream: QueueId,
-    offset: u64,
-    filter: Option<FilterSpec>,
+    read: StreamRead,
     connection_permits: &'a Semaphore,
 ) -> (FetchedChunks, impl Send + use<'a>, impl Send + use<'a>) {
-    let request = Request::Read { stream, offset, filter };
+    let (stream, offset, request) = (read.stream, read.offset, Request::Read(read));
     // A replica that is behind would make the consumer read again at once.
     let known_end = context.remote_streams.ends.lock().get(&stream).map_or(0, |end| *end.borrow());
     let decode = |input: &[u8]| FetchedChunks::decode(input).filter(|read| read.end > offset || known_end <= offset);

@@ -12,6 +12,7 @@
 //! | 6, stored offset | Stream, reference | An optional number |
 //! | 7, publishing ID | Stream, reference | An optional number |
 //! | 8, chunk | Stream, position type, value, filter | An optional number |
+//! | 12, read with headers | As kind 3, from [`inboxes::FeatureLevel::CHUNK_HEADERS`] | As kind 3; each string starts with the header that clients receive |
 //!
 //! A filter is 0 for none, or 1 plus `match_unfiltered`, then the number of values and the values. An optional number is 0, or 1 and the
 //! number. An empty response means that the node cannot answer at present.
@@ -36,6 +37,7 @@ const POSITION: u64 = 5;
 const STORED_OFFSET: u64 = 6;
 const PUBLISHING_ID: u64 = 7;
 const CHUNK: u64 = 8;
+const READ_WITH_HEADERS: u64 = 12;
 
 /// A number that only the stream's leader reports, because it must include everything that was confirmed before.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,10 +52,23 @@ pub enum StreamLookup {
     PublishingId(String),
 }
 
+/// A request for the chunks of a stream.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StreamRead {
+    /// The stream.
+    pub stream: QueueId,
+    /// The first wanted offset.
+    pub offset: u64,
+    /// Chunks that cannot match it are skipped.
+    pub filter: Option<FilterSpec>,
+    /// Each chunk starts with its header in the stream protocol's format. It needs [`inboxes::FeatureLevel::CHUNK_HEADERS`].
+    pub with_headers: bool,
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Request {
     Status(Vec<QueueId>),
-    Read { stream: QueueId, offset: u64, filter: Option<FilterSpec> },
+    Read(StreamRead),
     Wait { stream: QueueId, offset: u64 },
     Lookup(QueueId, StreamLookup),
 }
@@ -156,8 +171,8 @@ impl Request {
                 put_all(out, &[STATUS, streams.len() as u64]);
                 streams.iter().for_each(|stream| varint::put(out, stream.0));
             }
-            Self::Read { stream, offset, filter } => {
-                put_all(out, &[READ, stream.0, *offset]);
+            Self::Read(StreamRead { stream, offset, filter, with_headers }) => {
+                put_all(out, &[if *with_headers { READ_WITH_HEADERS } else { READ }, stream.0, *offset]);
                 put_filter(out, filter.as_ref());
             }
             Self::Wait { stream, offset } => put_all(out, &[WAIT, stream.0, *offset]),
@@ -193,7 +208,12 @@ impl Request {
             STATUS if first <= MAX_STREAMS as u64 => {
                 Self::Status((0..first).map(|_| varint::take(input).map(QueueId)).collect::<Option<_>>()?)
             }
-            READ => Self::Read { stream, offset: varint::take(input)?, filter: take_filter(input)? },
+            READ | READ_WITH_HEADERS => Self::Read(StreamRead {
+                stream,
+                offset: varint::take(input)?,
+                filter: take_filter(input)?,
+                with_headers: kind == READ_WITH_HEADERS,
+            }),
             WAIT => Self::Wait { stream, offset: varint::take(input)? },
             POSITION => Self::Lookup(stream, StreamLookup::Position(take_position(input)?)),
             CHUNK => Self::Lookup(stream, StreamLookup::Chunk(take_position(input)?, take_filter(input)?)),
@@ -233,9 +253,11 @@ mod tests {
     fn requests_have_a_stable_encoding() {
         let (stream, filter) = (QueueId(7), FilterSpec { values: vec![b"e".to_vec()], match_unfiltered: true });
         let lookup = |lookup| Request::Lookup(stream, lookup);
-        let cases: [(Request, &[u8]); 7] = [
+        let read = |filter, with_headers| Request::Read(StreamRead { stream, offset: 5, filter, with_headers });
+        let cases: [(Request, &[u8]); 8] = [
             (Request::Status(vec![stream, QueueId(8)]), &[3, 0, 2, 2, 7, 8]),
-            (Request::Read { stream, offset: 5, filter: Some(filter) }, &[3, 0, 3, 7, 5, 2, 1, 1, b'e']),
+            (read(Some(filter), false), &[3, 0, 3, 7, 5, 2, 1, 1, b'e']),
+            (read(None, true), &[3, 0, 12, 7, 5, 0]),
             (Request::Wait { stream, offset: 5 }, &[3, 0, 4, 7, 5]),
             (lookup(StreamLookup::Position(OffsetSpec::Timestamp(9))), &[3, 0, 5, 7, 4, 9]),
             (lookup(StreamLookup::Chunk(OffsetSpec::Last, None)), &[3, 0, 8, 7, 1, 0, 0]),

@@ -7,11 +7,11 @@ use std::time::Duration;
 use durable::shard_group;
 use queue::QueueId;
 use storage::varint;
-use stream::{FilterSpec, OffsetSpec, ReadError, Reader, Stream};
+use stream::{OffsetSpec, ReadError, Reader, Stream};
 use tokio::time::{sleep, timeout};
 use topology::ShardId;
 
-use super::protocol::{ANSWERED, FetchedChunks, Request, StreamLookup, put_optional, put_status};
+use super::protocol::{ANSWERED, FetchedChunks, Request, StreamLookup, StreamRead, put_optional, put_status};
 use crate::context::{ShardContext, blocking};
 
 /// A read ends at this many bytes or chunks, which bounds the memory of a consumer.
@@ -25,7 +25,7 @@ const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(2);
 impl Request {
     /// Whether the request reads messages from disk. Other requests have small responses, and can wait in large numbers.
     pub(crate) fn is_read(&self) -> bool {
-        matches!(self, Self::Read { .. })
+        matches!(self, Self::Read(_))
     }
 }
 
@@ -40,9 +40,7 @@ pub(crate) async fn respond(context: &ShardContext, shard: ShardId, request: Req
             streams.into_iter().for_each(|id| put_status(&mut out, context.stream_status(id).unwrap_or_default()));
             context.has_readable_replica(shard).then_some(())?;
         }
-        Request::Read { stream, offset, filter } => {
-            read(&open(context, shard, stream)?, offset, filter).await?.put(&mut out);
-        }
+        Request::Read(request) => read(&open(context, shard, request.stream)?, request).await?.put(&mut out),
         Request::Wait { stream, offset } => {
             let stream = open(context, shard, stream)?;
             await_readable(&mut stream.reader(OffsetSpec::Offset(offset), None).ok()?).await;
@@ -91,7 +89,8 @@ async fn await_readable(reader: &mut Reader) -> bool {
     timeout(MAX_WAIT, poll_fn(|context| reader.poll_readable(context))).await.is_ok()
 }
 
-async fn read(stream: &Arc<Stream>, offset: u64, filter: Option<FilterSpec>) -> Option<FetchedChunks> {
+async fn read(stream: &Arc<Stream>, request: StreamRead) -> Option<FetchedChunks> {
+    let StreamRead { offset, filter, with_headers, .. } = request;
     let end = stream.status().next_offset;
     if offset >= end {
         return Some(FetchedChunks { chunks: Vec::new(), next_offset: offset, end });
@@ -101,7 +100,7 @@ async fn read(stream: &Arc<Stream>, offset: u64, filter: Option<FilterSpec>) -> 
     for _ in 0..2 {
         let chunks;
         (reader, chunks) = blocking(move || {
-            let chunks = read_chunks(&mut reader);
+            let chunks = read_chunks(&mut reader, with_headers);
             (reader, chunks)
         })
         .await;
@@ -118,7 +117,7 @@ async fn read(stream: &Arc<Stream>, offset: u64, filter: Option<FilterSpec>) -> 
     None
 }
 
-fn read_chunks(reader: &mut Reader) -> Result<Vec<(u64, bytes::Bytes)>, ReadError> {
+fn read_chunks(reader: &mut Reader, with_headers: bool) -> Result<Vec<(u64, bytes::Bytes)>, ReadError> {
     let (mut chunks, mut bytes) = (Vec::new(), 0);
     while bytes < READ_BYTES && chunks.len() < READ_CHUNKS {
         let chunk = match reader.next_chunk() {
@@ -128,7 +127,11 @@ fn read_chunks(reader: &mut Reader) -> Result<Vec<(u64, bytes::Bytes)>, ReadErro
             Ok(None) | Err(_) => break,
         };
         bytes += chunk.header().data_bytes as usize;
-        chunks.push((chunk.header().first_offset, chunk.read()?));
+        let (header, data) = (chunk.header(), chunk.read()?);
+        chunks.push((
+            header.first_offset,
+            if with_headers { [&header.to_wire()[..], &data].concat().into() } else { data },
+        ));
     }
     Ok(chunks)
 }
