@@ -52,7 +52,7 @@ spec:
                 - name: RABBITMQ_ERLANG_COOKIE
                   valueFrom:
                     secretKeyRef:
-                      name: warrenmq
+                      name: "warrenmq"
                       key: cluster-secret
               command:
                 - sh

@@ -2,7 +2,7 @@
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: warrenmq
+  name: "warrenmq"
 data:
   warrenmq.conf: |
     cluster_name = warrenmq

@@ -9,7 +9,7 @@ spec:
   # A pod becomes ready only after it has reached a majority, so pods must resolve before they are ready.
   publishNotReadyAddresses: true
   selector:
-    app.kubernetes.io/name: warrenmq
+    app.kubernetes.io/name: "warrenmq"
   ports:
     - name: cluster
       port: 25672
@@ -19,13 +19,13 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: warrenmq
+  name: "warrenmq"
   labels:
-    app.kubernetes.io/name: warrenmq
+    app.kubernetes.io/name: "warrenmq"
     app.kubernetes.io/part-of: warrenmq
 spec:
   selector:
-    app.kubernetes.io/name: warrenmq
+    app.kubernetes.io/name: "warrenmq"
   ports:
     - name: amqp
       port: 5672

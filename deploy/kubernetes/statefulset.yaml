@@ -2,9 +2,9 @@
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: warrenmq
+  name: "warrenmq"
   labels:
-    app.kubernetes.io/name: warrenmq
+    app.kubernetes.io/name: "warrenmq"
     app.kubernetes.io/part-of: warrenmq
 spec:
   replicas: 3
@@ -15,11 +15,11 @@ spec:
     type: RollingUpdate
   selector:
     matchLabels:
-      app.kubernetes.io/name: warrenmq
+      app.kubernetes.io/name: "warrenmq"
   template:
     metadata:
       labels:
-        app.kubernetes.io/name: warrenmq
+        app.kubernetes.io/name: "warrenmq"
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -39,14 +39,14 @@ spec:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
                 matchLabels:
-                  app.kubernetes.io/name: warrenmq
+                  app.kubernetes.io/name: "warrenmq"
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100
               podAffinityTerm:
                 topologyKey: topology.kubernetes.io/zone
                 labelSelector:
                   matchLabels:
-                    app.kubernetes.io/name: warrenmq
+                    app.kubernetes.io/name: "warrenmq"
       containers:
         - name: warrenmq
           image: warrenmq
@@ -64,17 +64,17 @@ spec:
             - name: RABBITMQ_ERLANG_COOKIE
               valueFrom:
                 secretKeyRef:
-                  name: warrenmq
+                  name: "warrenmq"
                   key: cluster-secret
             - name: RABBITMQ_DEFAULT_USER
               valueFrom:
                 secretKeyRef:
-                  name: warrenmq
+                  name: "warrenmq"
                   key: username
             - name: RABBITMQ_DEFAULT_PASS
               valueFrom:
                 secretKeyRef:
-                  name: warrenmq
+                  name: "warrenmq"
                   key: password
           ports:
             - name: amqp
@@ -122,8 +122,12 @@ spec:
                       rabbitmq-diagnostics -q cluster_status -t 10 | awk -F '^Node: |, status: ' '
                         /^(Running Nodes|Versions)$/ { section = $0 }
                         section == "Running Nodes" { running[$0] = 1 }
-                        $3 != "" && ($2 in running) { count++; drained += ($3 == "marked for maintenance") }
-                        END { exit !(count && count == drained) }'
+                        sub(/^Standby: /, "") { standby[$0] = 1 }
+                        $3 != "" && ($2 in running) { status[$2] = $3 }
+                        END {
+                          for (node in status) if (!(node in standby)) { count++; drained += (status[node] == "marked for maintenance") }
+                          exit !(count && count == drained)
+                        }'
                     }
                     # Waits until the other nodes can continue without this one, unless they are stopping too.
                     deadline=$(($(date +%s) + 300))
@@ -151,7 +155,7 @@ spec:
       volumes:
         - name: config
           configMap:
-            name: warrenmq
+            name: "warrenmq"
   volumeClaimTemplates:
     - metadata:
         name: data
@@ -164,9 +168,9 @@ spec:
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: warrenmq
+  name: "warrenmq"
 spec:
   maxUnavailable: 1
   selector:
     matchLabels:
-      app.kubernetes.io/name: warrenmq
+      app.kubernetes.io/name: "warrenmq"

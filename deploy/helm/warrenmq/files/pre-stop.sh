@@ -6,8 +6,12 @@ all_are_stopping() {
   rabbitmq-diagnostics -q cluster_status -t 10 | awk -F '^Node: |, status: ' '
     /^(Running Nodes|Versions)$/ { section = $0 }
     section == "Running Nodes" { running[$0] = 1 }
-    $3 != "" && ($2 in running) { count++; drained += ($3 == "marked for maintenance") }
-    END { exit !(count && count == drained) }'
+    sub(/^Standby: /, "") { standby[$0] = 1 }
+    $3 != "" && ($2 in running) { status[$2] = $3 }
+    END {
+      for (node in status) if (!(node in standby)) { count++; drained += (status[node] == "marked for maintenance") }
+      exit !(count && count == drained)
+    }'
 }
 # Waits until the other nodes can continue without this one, unless they are stopping too.
 deadline=$(($(date +%s) + 300))

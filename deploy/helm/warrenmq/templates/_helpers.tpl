@@ -1,6 +1,6 @@
 {{/* A StatefulSet's selector is immutable, so it must remain this one label. Backup pods must not have it. */}}
 {{- define "warrenmq.selector" -}}
-app.kubernetes.io/name: {{ .Release.Name }}
+app.kubernetes.io/name: {{ .Release.Name | quote }}
 {{- end }}
 
 {{- define "warrenmq.labels" -}}

@@ -43,7 +43,7 @@ spec:
                 - name: RABBITMQ_ERLANG_COOKIE
                   valueFrom:
                     secretKeyRef:
-                      name: {{ include "warrenmq.secretName" . }}
+                      name: {{ include "warrenmq.secretName" . | quote }}
                       key: cluster-secret
               command:
                 - sh
@@ -75,12 +75,12 @@ spec:
             {{- with .Values.tls.interNodeSecretName }}
             - name: config
               configMap:
-                name: {{ $.Release.Name }}
+                name: {{ $.Release.Name | quote }}
                 items:
                   - key: backup.conf
                     path: warrenmq.conf
             - name: inter-node-tls
               secret:
-                secretName: {{ . }}
+                secretName: {{ . | quote }}
             {{- end }}
 {{- end }}

@@ -5,7 +5,7 @@
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ .Release.Name | quote }}
 data:
   warrenmq.conf: |
     cluster_name = {{ .Release.Name }}

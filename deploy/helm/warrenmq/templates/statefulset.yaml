@@ -3,7 +3,7 @@
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ .Release.Name | quote }}
   labels:
     {{- include "warrenmq.labels" . | nindent 4 }}
 spec:
@@ -76,17 +76,17 @@ spec:
             - name: RABBITMQ_ERLANG_COOKIE
               valueFrom:
                 secretKeyRef:
-                  name: {{ include "warrenmq.secretName" . }}
+                  name: {{ include "warrenmq.secretName" . | quote }}
                   key: cluster-secret
             - name: RABBITMQ_DEFAULT_USER
               valueFrom:
                 secretKeyRef:
-                  name: {{ include "warrenmq.secretName" . }}
+                  name: {{ include "warrenmq.secretName" . | quote }}
                   key: username
             - name: RABBITMQ_DEFAULT_PASS
               valueFrom:
                 secretKeyRef:
-                  name: {{ include "warrenmq.secretName" . }}
+                  name: {{ include "warrenmq.secretName" . | quote }}
                   key: password
             {{- if .Values.zones.tagNodes }}
             - name: POD_ZONE
@@ -160,12 +160,12 @@ spec:
       volumes:
         - name: config
           configMap:
-            name: {{ .Release.Name }}
+            name: {{ .Release.Name | quote }}
         {{- range $name, $secret := $tlsSecrets }}
         {{- if $secret }}
         - name: {{ $name }}
           secret:
-            secretName: {{ $secret }}
+            secretName: {{ $secret | quote }}
         {{- end }}
         {{- end }}
         {{- with .Values.extraVolumes }}
