@@ -32,6 +32,11 @@ impl DiskFaults {
         self.0.set(Knob::HangBadReads, do_hang.into());
     }
 
+    /// Makes every read of a queue segment fail with EIO, also of new segments, or ends that fault.
+    pub fn fail_segment_reads(&self, do_fail: bool) {
+        self.0.fail_segment_reads(do_fail);
+    }
+
     /// Makes opening a file fail. The error also applies to the files of earlier calls.
     pub fn fail_open(&mut self, path: &Path, error: Errno) {
         self.0.add_bad_inode(path, error.raw_os_error(), false).expect("the file exists");

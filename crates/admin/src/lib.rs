@@ -175,6 +175,8 @@ pub struct Admin {
     surveyed: Option<Arc<FxHashMap<QueueId, Figures>>>,
     /// The queues that this survey missed, with their counts if a second request got them.
     missed: Option<Arc<FxHashMap<QueueId, Option<Counts>>>>,
+    /// The shards that a restore has chosen for its new queues.
+    planned_shards: std::collections::BTreeMap<backups::disk_space::NewResource, topology::ShardId>,
 }
 
 impl Admin {
@@ -189,6 +191,7 @@ impl Admin {
             is_in_a_hurry: false,
             surveyed: None,
             missed: None,
+            planned_shards: Default::default(),
         }
     }
 

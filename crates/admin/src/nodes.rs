@@ -80,7 +80,11 @@ impl Admin {
         let is_rebuilding = self.has_replicas_on_removed_nodes();
         let described = |node: &ClusterNode| {
             let has_all_data = progress.has_all_data(node.member).filter(|_| node.is_running);
-            let has_all_data = has_all_data.map(|has_all| has_all && node.has_assigned_roles && !is_rebuilding);
+            // A future standby gives up its shards, and copies them again only when it has become a standby.
+            let lacks_shards =
+                node.wants_standby && !node.is_standby && self.node.membership().shard_map().is_partial();
+            let has_all_data =
+                has_all_data.map(|has_all| has_all && node.has_assigned_roles && !is_rebuilding && !lacks_shards);
             let mut described = self.node_row(node);
             described.extend(row([
                 ("leads_metadata", (node.is_running && metadata_leader == Some(node.member)).into()),

@@ -11,7 +11,7 @@ use crate::Admin;
 impl Admin {
     /// The placement for `cluster_status`: `voters` of the smallest Raft group, `tolerated_node_failures`, `zone_tag`, the `zones` and
     /// `node_tags` by node name, and `warnings`. Also the `replication_factor` (null with full replication), the numbers of `shards` and
-    /// `pending_moves`, the `standbys` and the `shrunk` nodes.
+    /// `pending_moves`, the `metadata_voters`, the `standbys` and the `shrunk` nodes.
     #[must_use]
     pub fn placement(&self) -> Value {
         let membership = self.node.membership();
@@ -45,6 +45,7 @@ impl Admin {
         let shrunk = StoredPlacement::read(directory).shrunk;
         json!({
             "voters": voters,
+            "metadata_voters": self.metadata_voters(),
             "tolerated_node_failures": voters.saturating_sub(1) / 2,
             "replication_factor": rules.factor.filter(|_| self.is_partial()),
             "shards": self.node.shards().table().shard_count(),
@@ -56,5 +57,13 @@ impl Admin {
             "node_tags": tags.collect::<BTreeMap<_, _>>(),
             "warnings": warnings,
         })
+    }
+
+    /// The sorted names of the nodes whose majority the metadata needs.
+    pub(crate) fn metadata_voters(&self) -> Vec<String> {
+        let voters = self.node.membership().configuration(durable::METADATA).voters;
+        let mut names: Vec<String> = voters.into_iter().map(|voter| self.name_of(voter)).collect();
+        names.sort_unstable();
+        names
     }
 }

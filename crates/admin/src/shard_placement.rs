@@ -27,15 +27,20 @@ const RULES_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a leaving node waits for the shards' sizes and the other nodes' disk space. Both are reported every second or sooner.
 const REPORTS_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The most missing connections that one message names. A cluster can lack hundreds.
+const MAX_NAMED_CONNECTIONS: usize = 10;
 
-/// The next step for a [`SpaceShortage`].
+/// The next step for moves that wait for inter-node connections.
+pub(crate) const CONNECTION_REMEDY: &str =
+    "Let every node reach the inter-node port of every other node, or shrink the unreachable nodes";
+/// The next step for moves that wait for disk space.
 pub(crate) const SPACE_REMEDY: &str = "Free disk space on that node, consume messages, or add a node";
 
-/// Moves that wait for disk space on their receivers.
-pub(crate) struct SpaceShortage {
+/// Moves that wait for the same cause.
+pub(crate) struct WaitingMoves {
     /// The number of their shards.
     pub(crate) shards: usize,
-    /// A sentence about the largest of those shards.
+    /// A sentence about the cause.
     pub(crate) cause: String,
 }
 
@@ -50,12 +55,16 @@ impl Admin {
     #[must_use]
     pub fn shards(&self) -> Vec<Row> {
         let (shards, connected) = (self.node.shards(), self.node.peers().connected());
+        let map = self.node.membership().shard_map();
         let describe = |shard: ShardId| {
             let Replicas { current, target } = self.listed_replicas(shard);
             let mut voters = self.node.membership().configuration(shard_group(shard)).voters;
             voters.retain(|node| self.exists(*node));
             let leader = self.node.groups().leader(shard);
             let leader = leader.filter(|leader| *leader == self.node.peers().me() || connected.contains(leader));
+            // An added shard takes queues only when its record names no founders.
+            let is_new = self.node.membership().epoch(shard) == 0 && !map.founders(shard).is_empty();
+            let leader = leader.filter(|_| !is_new);
             let announced = shards.table().announcement(shard).map(|it| (it.status.queues, it.status.bytes));
             let own = || Some((shards.table().load(shard).queues(), shards.replica_bytes(shard)?));
             let (queues, bytes) =
@@ -86,15 +95,22 @@ impl Admin {
         node == peers.me() || peers.member_name(node).is_some() || peers.connected().contains(&node)
     }
 
-    /// The replicas without those that were lost with a removed member. A target that names such a member is about to be replaced, and is
-    /// listed as unknown.
+    /// The replicas without incomplete copies, and without those that were lost with a removed member. A target that names such a member
+    /// is about to be replaced, and is listed as unknown.
     fn listed_replicas(&self, shard: ShardId) -> Replicas {
         let Replicas { mut current, mut target } = self.replicas_of_shard(shard);
-        current.retain(|node| self.exists(*node));
+        let has_record = self.node.membership().shard_map().partial_record(shard).is_some();
+        current.retain(|node| self.exists(*node) && (has_record || !self.awaits_vote(shard, *node)));
         if !target.iter().all(|node| self.exists(*node)) {
             target.clear();
         }
         Replicas { current, target }
+    }
+
+    /// Whether a node is meant to vote in a shard, but does not yet. It is a learner until it has copied the shard.
+    fn awaits_vote(&self, shard: ShardId, node: MemberId) -> bool {
+        let (membership, group) = (self.node.membership(), shard_group(shard));
+        membership.shard_map().voters(group).contains(&node) && !membership.configuration(group).voters.contains(&node)
     }
 
     pub(crate) fn replicas_of_shard(&self, shard: ShardId) -> Replicas {
@@ -168,7 +184,10 @@ impl Admin {
                 return Ok(());
             }
             if !StoredPlacement::read(self.node.directory()).shrunk.contains(&member) {
-                return Err(refused("it was grown or removed meanwhile".to_owned()));
+                return Err(refused(
+                    "it was grown or removed meanwhile, or has rejoined after a repair. Check cluster_status"
+                        .to_owned(),
+                ));
             }
             let too_few = self.remaining_nodes(member, map.rules().factor.unwrap_or(factor)).err();
             let obstacle = too_few.or_else(|| self.obstacle_to_moves(&left));
@@ -262,6 +281,9 @@ impl Admin {
             |shard: ShardId| map.partial_record(shard)?.target.iter().copied().find(|node| unresponsive.contains(node));
         let others: Vec<ShardId> = available.iter().copied().filter(|shard| awaited_node(*shard).is_none()).collect();
         if !others.is_empty() {
+            if let Some(missing) = self.missing_connections(&others).filter(|it| it.shards == others.len()) {
+                return Some(format!("they wait for inter-node connections. {}. {CONNECTION_REMEDY}", missing.cause));
+            }
             let shortage = self.space_shortage(&others).filter(|it| it.shards == others.len())?;
             return Some(format!("they wait for disk space. {}. {SPACE_REMEDY}", shortage.cause));
         }
@@ -277,8 +299,28 @@ impl Admin {
         ))
     }
 
+    /// Describes those of the shards whose receivers all lack a connection to another member. A shard that lacks a running replica moves
+    /// regardless.
+    pub(crate) fn missing_connections(&self, shards: &[ShardId]) -> Option<WaitingMoves> {
+        let membership = self.node.membership();
+        let (pairs, map, nodes) = (membership.disconnected_pairs(), membership.shard_map(), membership.nodes());
+        let is_running = |member: &&MemberId| nodes.iter().any(|node| node.is_running && node.member == **member);
+        let is_waiting = |shard: &&ShardId| {
+            let Some(record) = map.partial_record(**shard).filter(|it| it.next == it.replicas) else { return false };
+            let mut receivers = record.target.iter().filter(|node| !record.replicas.contains(node)).peekable();
+            receivers.peek().is_some()
+                && receivers.all(|node| pairs.iter().any(|pair| pair.contains(node)))
+                && record.replicas.iter().filter(is_running).count() >= record.target.len()
+        };
+        let count = shards.iter().filter(is_waiting).count();
+        let named =
+            pairs.iter().take(MAX_NAMED_CONNECTIONS).map(|pair| pair.map(|node| self.name_of(node)).join(" and "));
+        let cause = format!("These running nodes are not connected: {}", named.collect::<Vec<_>>().join("; "));
+        (count > 0).then_some(WaitingMoves { shards: count, cause })
+    }
+
     /// Describes those of the shards whose next move waits for disk space.
-    pub(crate) fn space_shortage(&self, shards: &[ShardId]) -> Option<SpaceShortage> {
+    pub(crate) fn space_shortage(&self, shards: &[ShardId]) -> Option<WaitingMoves> {
         let map = self.node.membership().shard_map();
         let room = self.node.peers().room_for_moves(self.node.settings().disk_free_limit_bytes.bytes());
         let shortage = |&shard: &ShardId| {
@@ -292,12 +334,13 @@ impl Admin {
         let waiting: Vec<_> = shards.iter().filter_map(shortage).collect();
         let &(needed, shard, node, available) = waiting.iter().max()?;
         let cause = format!(
-            "Shard {shard} needs {} on node {}, which has room for {} before its disk alarm",
+            "Shard {shard} needs {} on node {}, which has room for {} before its disk alarm{}",
             size(needed),
             self.name_of(node),
-            size(available)
+            size(available),
+            if available == 0 { ", or has disk errors that problems lists" } else { "" }
         );
-        Some(SpaceShortage { shards: waiting.len(), cause })
+        Some(WaitingMoves { shards: waiting.len(), cause })
     }
 
     /// Checks that the other nodes have room for the shards of this node, which is about to leave the cluster. Its removal cannot be

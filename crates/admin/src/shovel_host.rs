@@ -15,6 +15,7 @@ use amqp::{FieldTable, Properties};
 use auth_backends::Attempt;
 use connection::{BLOCK_BYTES, LocalConnection, SpooledOutput};
 use node::Node;
+use replication::FeatureLevel;
 use serde_json::Value;
 use shovel::{
     Assigned, Binding, Connecting, Error, Host, Job, Link, LinkKind, LocalStream, Network, SHOVEL, Shovels, Spool,
@@ -60,7 +61,8 @@ impl Administration {
     fn placement(&self) -> impl Fn(&str, &str) -> bool {
         let me = self.node.peers().me();
         let mut nodes = self.node.membership().nodes();
-        nodes.retain(|node| node.is_running && !node.is_standby && !node.wants_standby);
+        let knows_standbys = all_know_standbys(&self.node);
+        nodes.retain(|node| node.is_running && !node.is_standby && !(node.wants_standby && knows_standbys));
         // The nodes of the majority run the shovels. Only voters count, so a majority can be half of the members or fewer.
         let is_minority =
             !self.node.membership().has_quorum(durable::METADATA) || !self.node.directory().knows_metadata();
@@ -130,6 +132,11 @@ impl Administration {
     }
 }
 
+/// Whether no member runs a release without standbys. Such a release assigns shovels to a member with `cluster.standby` too.
+fn all_know_standbys(node: &Node) -> bool {
+    !node.peers().has_member_known_below(FeatureLevel::PARTIAL_REPLICATION)
+}
+
 /// The name of the policy, if it is one of federation and what it counts for is not there for a link itself.
 fn federating<'a>(policies: &'a Applied, arguments: &FieldTable) -> Option<&'a str> {
     if arguments.inner().contains_key("x-internal-purpose") {
@@ -182,7 +189,7 @@ impl Network for ShovelHost {
     fn connect<'a>(&'a self, uri: &'a Uri, name: &'a str) -> Connecting<'a> {
         Box::pin(async move {
             let node = self.0.upgrade().map(|shared| Arc::clone(&shared.node));
-            let node = node.filter(|node| !node.is_closed_to_clients());
+            let node = node.filter(|node| !(node.is_in_maintenance() || node.is_standby() && all_know_standbys(node)));
             let node = node.ok_or_else(|| refused("this node is not accepting client connections".to_owned()))?;
             let vhost = node.vhost(&uri.vhost).filter(|vhost| !vhost.is_ended());
             let vhost = vhost.ok_or_else(|| refused(format!("vhost {} not found", uri.vhost)))?;

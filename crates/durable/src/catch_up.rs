@@ -29,13 +29,12 @@ impl Fetched {
     /// Reads the indexes of the uncounted segments.
     ///
     /// # Errors
-    /// A segment is temporarily unreadable.
+    /// A segment is unreadable or corrupt.
     pub fn read(reader: &Reader) -> Result<Self, StorageError> {
         let mut all = Vec::new();
         for segment in reader.segments().uncounted(reader.group()) {
             let index = match reader.segments().index(segment) {
-                // The catch-up fetches the messages of an unreadable segment again.
-                Err(StorageError::Gone { .. } | StorageError::Unreadable(_)) => continue,
+                Err(StorageError::Gone { .. }) => continue,
                 index => index?,
             };
             for run in index.runs {

@@ -246,7 +246,7 @@ impl Reader {
                     Err(StorageError::Gone { .. }) => {
                         let bytes = u64::from(chunk.bytes) + u64::from(chunk.count) * storage::HEAD_BYTES as u64;
                         self.segments()
-                            .read_queue(self.group(), QueueKey(queue.0), chunk.first, bytes)
+                            .read_intact(self.group(), QueueKey(queue.0), chunk.first, bytes)
                             .map(|found| (found, None))
                     }
                     read => read,

@@ -286,7 +286,7 @@ impl Alarms {
     pub fn reserve(&self, bytes: u64) -> Reservation {
         self.reserved_bytes.fetch_add(bytes, Ordering::Relaxed);
         let take = |headroom: u64| headroom.checked_sub(bytes);
-        if self.headroom_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_err() {
+        if self.headroom_bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, take).is_err() {
             self.check_memory();
         }
         Reservation { bytes, total: Arc::clone(&self.reserved_bytes) }
@@ -391,8 +391,11 @@ impl Alarms {
     }
 
     /// The disk space that shard moves may use without setting the alarm. The margins cover what arrives until the planner has the
-    /// next report.
+    /// next report. A failing disk has no room.
     fn room_for_moves(&self, free_bytes: u64, limit_bytes: u64) -> u64 {
+        if self.shards.integrity().catch_up_error().is_some() {
+            return 0;
+        }
         let (above_limit, file_bytes) =
             (free_bytes.saturating_sub(limit_bytes), u64::from(self.settings.log_file_bytes));
         let with_working_space = above_limit.min(self.working_space().room(free_bytes)).saturating_sub(file_bytes);

@@ -665,6 +665,20 @@ fn accept_damage_does_not_cover_a_later_read_error() {
 }
 
 #[test]
+fn only_a_rewrite_that_omits_a_corrupt_message_reports_a_loss() {
+    let (files, _) = make(true);
+    let (_, open) = on_simulated_disk(&files.change(&files.in_dir("segments", "segment")[0], |bytes| bytes[5000] ^= 1));
+    let segments = open(options()).unwrap().0.segments;
+    let mut alive =
+        |_| warrenmq_storage::Alive { intervals: vec![Interval { first: 1, last: 50 }], starts: Vec::new() };
+    damage(segments.rewrite_at_least(GROUP, &segments.numbers(), &mut alive, 50).expect_err("a message is corrupt"));
+    assert_eq!(segments.read_intact(GROUP, QueueKey(0), 0, u64::MAX).unwrap().len(), 15);
+    assert!(!segments.has_lost());
+    segments.rewrite(GROUP, &segments.numbers(), &mut alive).unwrap();
+    assert!(segments.has_lost());
+}
+
+#[test]
 fn accept_damage_does_not_cover_later_corruption() {
     let (files, _) = make(true);
     let (fs, open) = on_simulated_disk(&files);

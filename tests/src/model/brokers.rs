@@ -100,7 +100,7 @@ impl Brokers {
 
     /// Checks that the moves end after the last fault, and that the standby catches up.
     pub(super) fn verify_placement(&self, options: Options) -> Option<Violation> {
-        let endpoints = Some(self.endpoints()).filter(|_| options.partial || options.standby)?;
+        let endpoints = (options.partial || options.standby).then(|| self.endpoints())?;
         let result = placement::await_completion(&endpoints, self.members.len(), options);
         result.err().map(|text| Violation { rule: Rule::Placement, text })
     }

@@ -33,6 +33,8 @@ struct faults {
     struct { int64_t device, inode, start; } bad_blocks[64];
     /* The errno for the files whose `start` is BAD_INODE, and whether it also affects stat, rename and unlink. */
     int64_t inode_error, lookups_fail;
+    /* Every read of a queue segment fails with EIO. */
+    int64_t segment_reads_fail;
 };
 
 static struct faults none;
@@ -143,10 +145,17 @@ int fallocate64(int file, int mode, off64_t offset, off64_t length) {
     return !(mode & FALLOC_FL_PUNCH_HOLE) && lacks_space(file, offset, length) ? -1 : next(file, mode, offset, length);
 }
 
+static int is_queue_segment(int file) {
+    char link[32], path[4096] = "";
+    snprintf(link, sizeof link, "/proc/self/fd/%d", file);
+    return readlink(link, path, sizeof path - 1) > 0 && strstr(path, "/segments/");
+}
+
 /* Like the kernel, it returns the bytes before a bad block, and fails a read that starts in one. */
 ssize_t pread64(int file, void *bytes, size_t length, off64_t offset) {
     NEXT(pread64);
     struct stat64 status;
+    if (faults->segment_reads_fail && is_queue_segment(file)) return errno = EIO, -1;
     if (!faults->bad_block_count || fstat64(file, &status)) return next(file, bytes, length, offset);
     for (int64_t i = 0; i < faults->bad_block_count; i++) {
         int64_t device = faults->bad_blocks[i].device, inode = faults->bad_blocks[i].inode, start = faults->bad_blocks[i].start;

@@ -13,7 +13,7 @@ pub(crate) const BLOCK_BYTES: u64 = 4096;
 /// The positions of `bad_block_count` and `bad_blocks` in `struct faults`, in 64-bit words.
 const BAD_BLOCK_COUNT: u64 = 5;
 const BAD_BLOCKS: u64 = 6;
-/// The position of `inode_error`, which `lookups_fail` follows.
+/// The position of `inode_error`, which `lookups_fail` and `segment_reads_fail` follow.
 const INODE_ERROR: u64 = BAD_BLOCKS + 3 * 64;
 
 static LIBRARY: LazyLock<PathBuf> = LazyLock::new(|| power::compile_shim("src/model/shim.c", "warrenmq-faults"));
@@ -67,6 +67,11 @@ impl Shim {
         self.write(INODE_ERROR, errno.unsigned_abs().into());
         self.write(INODE_ERROR + 1, lookups_fail.into());
         self.add_bad_file(path, BLOCK_BYTES.wrapping_neg())
+    }
+
+    /// Makes every read of a queue segment fail with EIO, or ends that fault.
+    pub(crate) fn fail_segment_reads(&self, do_fail: bool) {
+        self.write(INODE_ERROR + 2, do_fail.into());
     }
 
     fn add_bad_file(&mut self, path: &Path, start: u64) -> io::Result<()> {

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
 use amq_protocol::types::FieldTable;
-use serde_json::Value;
+use serde_json::{Value, json};
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::disk::SmallDisk;
 use warrenmq_tests::methods::{table, text};
@@ -333,6 +333,20 @@ fn the_disk_check_of_a_restore_includes_the_write_ahead_log() {
     disk.fill(13_000_000);
     eventually("the node measures its disk", || !restore(&target, &path, &["--dry-run"]).status.success());
     let error = fails(restore(&target, &path, &[]));
+    assert!(error.contains("disk space") && error.contains("Nothing has changed"), "{error}");
+}
+
+#[test]
+fn the_disk_check_of_an_import_includes_the_headers() {
+    let Some(disk) = SmallDisk::mount(16) else { return };
+    let config = Setup::config("message_log.file_size = 1MiB\ndisk_free_limit.absolute = 4MB\n");
+    let node = Node::start_as(Setup { data_dir: Some(disk.data_dir()), ..config });
+    declare(&node, "q", FieldTable::default());
+    let properties = json!({"headers": {"h": "y".repeat(BYTES)}});
+    let line = json!({"exchange": "", "routing_key": "q", "payload": "x", "payload_encoding": "string", "properties": properties});
+    let path = node.directory().join("messages.json");
+    fs::write(&path, format!("{line}\n").repeat(1000)).expect("the directory is writable");
+    let error = fails(restore(&node, &path, &["--vhost", "/", "--queue", "q"]));
     assert!(error.contains("disk space") && error.contains("Nothing has changed"), "{error}");
 }
 

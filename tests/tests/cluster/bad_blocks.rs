@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use amq_protocol::protocol::basic;
 use rustix::io::Errno;
 use warrenmq_tests::cluster::Cluster;
+use warrenmq_tests::disk::SmallDisk;
 use warrenmq_tests::disk_faults::DiskFaults;
 use warrenmq_tests::methods::{ack, consume, qos, queue_declare, table, text};
 use warrenmq_tests::{Node, Setup, Wire, With, eventually};
@@ -17,6 +18,7 @@ use crate::catch_up_and_repair::{
     BODY_BYTES, CONFIG, NAMES, assert_has_all, assert_is_complete_source, await_compaction, body, declare, files, fill,
     flip, newest_log_file, scrub,
 };
+use crate::scaling;
 
 const COUNT: usize = 150;
 
@@ -562,4 +564,56 @@ fn a_catch_up_from_a_corrupt_source_does_not_wait_for_a_replaced_disk() {
     cluster.is_whole();
     let problems = String::from_utf8_lossy(&cluster.node(2).ctl(&["problems"]).stdout).into_owned();
     assert!(problems.contains("may have lost messages"), "{problems}");
+}
+
+#[test]
+fn a_receiver_that_cannot_read_its_segments_keeps_one_copy_and_is_replaced() {
+    let Some(faults) = DiskFaults::new() else { return };
+    let mut cluster = scaling::start(5, &format!("{CONFIG}{}", scaling::FACTOR_3));
+    for name in ["d", "e"] {
+        cluster.node(0).ctl_ok(&["shrink", name]);
+    }
+    cluster.stop(3);
+    faults.attach(cluster.setup_mut(3));
+    cluster.start_one(3);
+    let node = cluster.node(0);
+    declare(node);
+    fill(node, 0..COUNT);
+    // Until then a leader can reuse the empty snapshot of the last shrink, and the receiver writes no segment.
+    (0..3).for_each(|number| await_compaction(cluster.node(number)));
+    faults.fail_segment_reads(true);
+    node.ctl_ok(&["grow", "d", "all"]);
+    node.ctl_fails(&["shrink", "c", "--timeout", "1"]);
+    eventually("problems names the disk", || {
+        let segments = files(&cluster.node(3).data_dir().join("segments"), ".segment");
+        let bytes: u64 = segments.iter().filter_map(|path| Some(fs::metadata(path).ok()?.len())).sum();
+        assert!(bytes < (4 * COUNT * BODY_BYTES) as u64, "the receiver stores {bytes} bytes");
+        String::from_utf8_lossy(&node.ctl(&["problems"]).stdout).contains("Its disk returns errors")
+    });
+    let refusal = node.ctl_fails(&["shrink", "c", "--timeout", "40"]).1;
+    assert!(refusal.contains("has disk errors"), "{refusal}");
+    node.ctl_ok(&["grow", "e", "all"]);
+    node.ctl_ok(&["shrink", "c", "--timeout", "60"]);
+    assert_has_all(node, "queue", COUNT);
+}
+
+#[test]
+fn the_copies_to_a_node_without_free_inodes_are_cancelled() {
+    let Some(disk) = SmallDisk::mount(200) else { return };
+    let config = format!("{CONFIG}{}disk_free_limit.absolute = 2MiB\n", scaling::FACTOR_3);
+    let cluster = Cluster::start_many(&vec![config; 4], |setup| {
+        if setup.data_dir.as_ref().is_some_and(|dir| dir.ends_with("d")) {
+            setup.data_dir = Some(disk.data_dir());
+        }
+    });
+    let node = cluster.node(0);
+    node.ctl_ok(&["shrink", "d"]);
+    declare(node);
+    fill(node, 0..COUNT);
+    await_compaction(node);
+    disk.exhaust_inodes();
+    node.ctl_ok(&["grow", "d", "all"]);
+    eventually("the moves wait", || {
+        String::from_utf8_lossy(&node.ctl(&["problems"]).stdout).contains("room for 0 bytes before its disk alarm")
+    });
 }

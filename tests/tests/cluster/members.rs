@@ -343,14 +343,18 @@ fn moves_wait_for_a_receiver_that_one_member_does_not_reach() {
     links.sever(1, 3);
     cluster.start_one(3);
     let node = cluster.node(0);
-    node.ctl_ok(&["grow", "d", "all"]);
-    let is_reported =
-        || String::from_utf8_lossy(&node.ctl(&["problems"]).stdout).contains("wait for inter-node connections");
-    eventually("problems reports the moves", is_reported);
+    // The node can be ready before it has connected to a.
+    eventually("a reaches d", || node.ctl(&["grow", "d", "all"]).status.success());
     let deadline = Instant::now() + STABLE_FOR;
     while Instant::now() < deadline {
         assert!(shards(node).iter().all(|shard| names(&shard["voters"]) == ["a", "b", "c"]));
     }
+    let is_reported =
+        || String::from_utf8_lossy(&node.ctl(&["problems"]).stdout).contains("wait for inter-node connections");
+    eventually("problems reports the moves", is_reported);
+    let shrink = node.ctl_fails(&["shrink", "c"]).1;
+    assert!(shrink.contains("These running nodes are not connected"), "{shrink}");
+    node.ctl_ok(&["grow", "c", "all"]);
     links.unblock(&[(1, 3), (3, 1)]);
     await_placement(node, "abcd", 3);
 }
@@ -363,9 +367,17 @@ fn join_cluster_does_not_call_a_forgotten_node_a_member() {
     node.ctl_ok(&["stop_app"]);
     assert!(node.ctl_ok(&["join_cluster", "a"]).contains("already a member"));
     eventually("the node is removed", || cluster.node(0).ctl(&["forget_cluster_node", "c"]).status.success());
-    eventually("the command names the remedy", || {
-        let output = node.ctl(&["join_cluster", "a"]);
+    let names_remedy = |target| {
+        let output = node.ctl(&["join_cluster", target]);
         !output.status.success() && String::from_utf8_lossy(&output.stderr).contains("Run reset first")
+    };
+    // One target is a follower. Its metadata lease ends within an election timeout, because the cluster is idle.
+    let mut correct_since = Instant::now();
+    eventually("the command keeps naming the remedy", || {
+        if !["a", "b"].into_iter().all(names_remedy) {
+            correct_since = Instant::now();
+        }
+        correct_since.elapsed() > Duration::from_secs(2)
     });
 }
 

@@ -169,7 +169,7 @@ fn a_restart_keeps_what_a_node_has_fetched_for_a_move() {
     cluster.configure(3, "catch_up.max_rate = 100KB");
     cluster.start_one(3);
     // The node must then store every shard.
-    cluster.node(0).ctl_ok(&["grow", "d", "all"]);
+    eventually("a reaches d", || cluster.node(0).ctl(&["grow", "d", "all"]).status.success());
     cluster.node(0).ctl(&["shrink", "c", "--timeout", "1"]);
     eventually("the node has fetched messages", || !files(&dir.join("segments"), ".segment").is_empty());
     cluster.stop(3);

@@ -580,6 +580,27 @@ fn queues_are_listed_while_most_replicas_of_a_shard_have_new_disks() {
 }
 
 #[test]
+fn a_management_user_sees_the_unavailable_queues_of_its_virtual_hosts() {
+    let outage = Outage::start("");
+    let (node, http) = (outage.node(), Http::of(outage.node()));
+    for user in ["member", "stranger"] {
+        node.ctl_ok(&["add_user", user, "secret"]);
+        node.ctl_ok(&["set_user_tags", user, "management"]);
+    }
+    node.ctl_ok(&["set_permissions", "member", ".*", ".*", ".*"]);
+    let lists = |user: &str, query: &str, queue: &str| {
+        let problems = http.by(&format!("{user}:secret")).get(&format!("/api/problems{query}"));
+        let is_about_queue = |it: &Value| it["kind"] == "queue_unavailable" && it["object"]["name"] == queue;
+        problems.as_array().expect("a list").iter().any(is_about_queue)
+    };
+    eventually("the queue is listed", || lists("member", "", &outage.lost));
+    assert!(!lists("member", "", &outage.working) && !lists("stranger", "", &outage.lost));
+    let on_its_page = |user, queue: &str| lists(user, &format!("?queue={queue}"), queue);
+    assert!(on_its_page("member", &outage.lost));
+    assert!(!on_its_page("member", &outage.working) && !on_its_page("stranger", &outage.lost));
+}
+
+#[test]
 fn a_listing_completes_if_a_shard_loses_its_majority_meanwhile() {
     let mut outage = Outage::start("");
     outage.cluster.start_missing();
@@ -1249,6 +1270,32 @@ fn a_standby_joins_only_when_all_nodes_are_upgraded() {
 }
 
 #[test]
+fn a_future_standby_runs_the_shovels_that_an_earlier_release_assigns_to_it() {
+    let Some(earlier) = std::env::var_os("WARRENMQ_EARLIER_BIN") else {
+        return skipped("no previous release to upgrade from: run `./test previous rust`, or set WARRENMQ_EARLIER_BIN");
+    };
+    let mut cluster = Cluster::start_as("", |_, setup| setup.binary = Some(earlier.clone().into()));
+    cluster.is_whole();
+    cluster.stop(2);
+    cluster.upgrade(2);
+    cluster.configure(2, "cluster.standby = true");
+    cluster.start_one(2);
+    cluster.is_whole();
+    let node = cluster.node(0);
+    publish_to_all(node, QUEUES, "first");
+    for number in 0..QUEUES {
+        let shovel = format!(
+            r#"{{"src-uri": "amqp://", "src-queue": "q{number}", "dest-uri": "amqp://", "dest-queue": "out"}}"#
+        );
+        node.ctl_ok(&["set_parameter", "shovel", &format!("s{number}"), &shovel]);
+    }
+    let expected = format!("out\t{QUEUES}");
+    eventually("all shovels have moved their messages", || {
+        node.ctl_ok(&["list_queues", "-s", "name", "messages"]).lines().any(|line| line == expected)
+    });
+}
+
+#[test]
 fn a_node_of_an_earlier_release_is_admitted_only_beside_a_member_of_that_release() {
     let Some(earlier) = std::env::var_os("WARRENMQ_EARLIER_BIN") else {
         return skipped("no previous release to upgrade from: run `./test previous rust`, or set WARRENMQ_EARLIER_BIN");
@@ -1441,6 +1488,37 @@ fn a_leader_without_the_metadata_majority_keeps_the_consumers_of_other_nodes() {
 }
 
 #[test]
+fn a_zone_whose_only_node_stores_everything_is_reported() {
+    let common = format!("{FACTOR_3}cluster.replace_after = 2000\nquorum_queue.member_placement_tag = az\n");
+    let config = |zone| format!("{common}node_tags.az = {zone}\n");
+    let mut cluster = Cluster::start_many(&['x', 'x', 'y', 'y', 'z'].map(config), |_| ());
+    let problems = |cluster: &Cluster| String::from_utf8_lossy(&cluster.node(0).ctl(&["problems"]).stdout).into_owned();
+    let title = "Each node in zone z stores 100% of the shards, and the average node 60%";
+    eventually("the zone is reported", || problems(&cluster).contains(title));
+    join(&mut cluster, "f", &config('z'), 0);
+    eventually("the zones are even", || !problems(&cluster).contains("Each node in zone"));
+    cluster.kill(5);
+    eventually("the absent node does not count", || problems(&cluster).contains(title));
+}
+
+#[test]
+fn a_node_that_reaches_most_nodes_names_the_missing_metadata_voters() {
+    let mut cluster = start(7, "cluster.shards = 12\n");
+    await_placement(cluster.node(0), "abcdefg", 5);
+    let mut voters = String::new();
+    eventually("the metadata has five voters", || {
+        let status = cluster.node(0).ctl_ok(&["cluster_status"]);
+        status.lines().find_map(|line| line.strip_prefix("Metadata voters: ")).unwrap_or("").clone_into(&mut voters);
+        voters.split(", ").count() == 5 && status.matches("has all data").count() == 7
+    });
+    let numbers: Vec<usize> = voters.split(", ").map(number_of).collect();
+    numbers[..3].iter().for_each(|number| cluster.kill(*number));
+    let cause = format!("can reach 4 of 7 nodes. The metadata needs a majority of its voters: {voters}");
+    let problems = || String::from_utf8_lossy(&cluster.node(numbers[3]).ctl(&["problems"]).stdout).into_owned();
+    eventually("the voters are named", || problems().contains(&cause));
+}
+
+#[test]
 fn a_command_that_stop_app_interrupts_says_that_it_may_have_taken_effect() {
     let cluster = start(4, &format!("{FACTOR_3}catch_up.max_rate = 100KiB\n"));
     await_placement(cluster.node(0), "abcd", 3);
@@ -1579,4 +1657,13 @@ fn a_restarted_node_does_not_forget_a_voter_of_a_lost_shard_whose_learner_runs()
         let (_, error) = node.ctl_fails(&["forget_cluster_node", name]);
         assert!(error.contains("was not removed"), "{error}");
     }
+}
+
+#[test]
+fn added_shards_take_queues_as_soon_as_their_leaders_are_listed() {
+    const SHARDS: usize = 24;
+    let cluster = start(3, &format!("cluster.shards = {SHARDS}\n"));
+    await_leaders(cluster.node(0), SHARDS);
+    publish_to_all(cluster.node(0), SHARDS, "first");
+    eventually("each shard has a queue", || shards(cluster.node(0)).iter().all(|shard| shard["queues"] == 1));
 }

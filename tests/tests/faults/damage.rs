@@ -303,6 +303,11 @@ fn oldest(kind: &'static str) -> &'static Path {
     of_kind(&template().files, kind).next().expect("the template has such a file")
 }
 
+fn largest(kind: &'static str) -> &'static Path {
+    let size = |path: &&PathBuf| fs::metadata(template().data.join(path)).expect("the file exists").len();
+    of_kind(&template().files, kind).max_by_key(size).expect("the template has such a file")
+}
+
 #[test]
 fn without_damage_everything_is_there() {
     let identity = newest("identity");
@@ -483,9 +488,11 @@ fn a_single_node_does_not_start_empty_after_its_log_was_deleted() {
 fn messages_in_a_file_that_was_set_aside_can_be_read() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let template = template();
-    for (kind, name) in [("log/0", "00000000000000000009.log.lost"), ("segments/", "")] {
-        let file = oldest(kind);
-        let name = if name.is_empty() { file.with_extension("damaged") } else { name.into() };
+    // The timing of compaction decides how many messages a segment has, and the oldest one can be nearly empty.
+    let segment = largest("segments/");
+    let renamed =
+        [(oldest("log/0"), "00000000000000000009.log.lost".into()), (segment, segment.with_extension("damaged"))];
+    for (file, name) in renamed {
         let aside = directory.path().join(name.file_name().expect("a name"));
         fs::copy(template.data.join(file), &aside).expect("a copy");
         let half = used_bytes(&aside) / 2;
@@ -497,7 +504,7 @@ fn messages_in_a_file_that_was_set_aside_can_be_read() {
         };
         let lines = read(&["--json"]);
         let messages: Vec<Value> = lines.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
-        assert!(messages.len() > 100, "{kind}: {}", messages.len());
+        assert!(messages.len() > 100, "{}: {}", file.display(), messages.len());
         for message in messages.iter().filter(|message| message["damaged"] == false) {
             let (queue, body) = (message["routing_key"].as_str().expect("text"), &message["payload"]);
             let number = body.as_str().and_then(|body| body.split(' ').nth(1)).and_then(|number| number.parse().ok());
@@ -567,9 +574,7 @@ fn damaged_segments_are_refused_or_reported() {
 
 #[test]
 fn damaged_snapshots_of_shards_are_refused() {
-    let largest = of_kind(&template().files, "replica-")
-        .max_by_key(|path| fs::metadata(template().data.join(path)).expect("it is there").len());
-    let largest = largest.expect("the template has such a file");
+    let largest = largest("replica-");
     for damage in [Damage::Cut(30), Damage::Zeroed(0, 20), Damage::Flipped(25), Damage::Removed] {
         assert_eq!(case_and_after(largest, damage, true), Outcome::Refused, "{damage:?}");
     }

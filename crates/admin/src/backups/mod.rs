@@ -9,6 +9,7 @@ mod capture;
 mod connected_clients;
 mod copies;
 mod copy;
+pub(crate) mod disk_space;
 mod forecast;
 mod live_messages;
 mod live_queues;

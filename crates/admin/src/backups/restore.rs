@@ -68,6 +68,7 @@ impl Admin {
         self.check_plan(&plan)?;
         ensure!(plan.manifest.definitions.is_object(), "the backup has no definitions");
         remove_transient_queues(&mut plan.manifest.definitions);
+        self.await_first_placement().await;
         self.read_barrier().await?;
         let claim = match plan.is_dry_run {
             true => None,
@@ -91,7 +92,7 @@ impl Admin {
         {
             report.notes.push(format!("delivery counts are not restored, because node {node} runs an earlier release"));
         }
-        self.check_disk_space(&plan, &mut report).await?;
+        self.plan_disk_space(&plan, &replaced, &mut report).await?;
         let mut definitions = plan.manifest.definitions.clone();
         let mut bindings =
             self.reconcile_definitions(&mut definitions, existing, &replaced, &live, &plan, &mut report).await?;

@@ -1,4 +1,4 @@
-//! Keeps a restore from harming what it was not asked to replace: the disks, storage limits and permissions.
+//! Keeps a restore from harming what it was not asked to replace: storage limits and permissions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,48 +19,7 @@ use crate::Admin;
 use crate::definitions::item_arguments;
 use crate::vhost_storage::VhostSelection;
 
-/// The write-ahead log files that a large restore needs in addition to its messages. The log preallocates one file, and only if there is
-/// room for another. It also keeps two files of entries that are already in stream segments.
-const WORKING_LOG_FILES: u64 = 4;
-
 impl Admin {
-    /// Refuses a restore that would raise the disk alarm on a node. The space of replaced messages does not count, because it is freed later.
-    /// A standby's alarm blocks no publisher, so it only causes a warning.
-    pub(super) async fn check_disk_space(&mut self, plan: &RestorePlan, report: &mut Report) -> anyhow::Result<()> {
-        let accepted: BTreeSet<u64> = report.accepted.iter().copied().collect();
-        let entries = plan.manifest.queues.iter().filter(|entry| accepted.contains(&entry.id));
-        let sizes = entries.map(|entry| plan.remaining(entry, report).1);
-        let (total, largest) =
-            sizes.fold((0_u64, 0), |(total, largest), size| (total.saturating_add(size), size.max(largest)));
-        let (map, nodes) = (self.node.membership().shard_map(), self.node.membership().nodes());
-        let factor = map.rules().factor.filter(|_| map.is_partial());
-        let storing = nodes.iter().filter(|node| !node.is_standby).count().max(1) as u64;
-        // The shards of new queues are not known yet, so a node's share is an estimate.
-        let share =
-            factor.map_or(total, |it| (total / storing).saturating_mul(it as u64).saturating_add(largest).min(total));
-        let working_bytes = WORKING_LOG_FILES * u64::from(self.node.shards().settings().log_file_bytes);
-        for node in self.node_figures().await {
-            let is_standby = nodes.iter().any(|it| it.is_standby && node["name"] == *it.name);
-            let bytes = if is_standby { total } else { share };
-            let needed = bytes.saturating_add(bytes.min(working_bytes));
-            let number = |field: &str| node.get(field).and_then(Value::as_u64);
-            let Some((free, limit)) = number("disk_free").zip(number("disk_free_limit")) else { continue };
-            let (name, available) = (node["name"].as_str().unwrap_or_default(), free.saturating_sub(limit));
-            if is_standby && needed > available {
-                report.notes.push(format!(
-                    "warning: the restore needs {needed} bytes of disk space, and standby {name} has {available} above its limit. \
-                     The standby can fall behind until it has more space"
-                ));
-            }
-            ensure!(
-                is_standby || needed <= available,
-                "the restore needs {needed} bytes of disk space, and node {name} has {available} above its limit. Free disk space, \
-                 for example by purging the queues to be replaced, or select fewer queues. Nothing has changed"
-            );
-        }
-        Ok(())
-    }
-
     /// Refuses a restore that would block the publishers of a virtual host at its current storage limit.
     pub(super) async fn check_storage_limits(
         &mut self,

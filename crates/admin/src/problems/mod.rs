@@ -14,6 +14,7 @@ pub(crate) mod queues;
 mod restores;
 mod shards;
 mod storage_limits;
+mod zones;
 
 use durable::{METADATA, shard_group};
 use replication::CLOCK_TOLERANCE_MS;
@@ -155,6 +156,7 @@ impl Admin {
         if self.find_same_queue(vhost, &record).is_err() {
             return Vec::new();
         }
+        all.extend(self.unavailable_queue(vhost, &record));
         all.sort_by_key(rank);
         all
     }
@@ -204,6 +206,7 @@ impl Admin {
         problems.extend(self.problems_of_storage_limits());
         problems.extend(self.problems_of_policies());
         problems.extend(self.problems_of_shards());
+        problems.extend(self.uneven_zones());
         problems.extend(self.election_timeout_mismatch());
         for node in &nodes {
             if !node.is_running {
@@ -244,7 +247,8 @@ impl Admin {
             title: warning.to_owned(),
             cause: "Queues and the metadata survive the loss of a zone only if a majority of their voters is in other zones"
                 .to_owned(),
-            next_step: "Run nodes in at least three zones, and tag every node. List the zones with: rabbitmqctl cluster_status"
+            next_step: "Run nodes in at least three zones, tag every node, and free disk space for moves that wait. Check that \
+                quorum_queue.initial_cluster_size leaves fewer than half of the voters in each zone. List the zones with: rabbitmqctl cluster_status"
                 .to_owned(),
             since_ms: None,
             weight: 0,
@@ -270,6 +274,11 @@ impl Admin {
                 ),
                 None => (String::new(), ""),
             };
+            let voters = self.metadata_voters();
+            let voters_cause = match self.node.membership().has_quorum(METADATA) || voters.len() == nodes.len() {
+                true => String::new(),
+                false => format!(". The metadata needs a majority of its voters: {}", voters.join(", ")),
+            };
             let outage = Outage {
                 queues: self.unavailable_queue_count(),
                 has_quorum,
@@ -283,7 +292,7 @@ impl Admin {
                 object: ("cluster", None, self.node.cluster_name()),
                 title,
                 cause: format!(
-                    "This node can reach {running} of {} nodes{frozen_cause}. A queue needs a majority of its replicas to accept or deliver messages. The remaining replicas keep their messages",
+                    "This node can reach {running} of {} nodes{frozen_cause}{voters_cause}. A queue needs a majority of its replicas to accept or deliver messages. The remaining replicas keep their messages",
                     nodes.len()
                 ),
                 next_step: format!("{next_step}{frozen_remedy}"),
@@ -334,7 +343,7 @@ fn voting_standby(node: &str) -> Problem {
         object: ("node", None, node.to_owned()),
         title: format!("Node {node} has cluster.standby, but still votes"),
         cause: "A member becomes a standby only if three other voters remain, all of them run, and its shards have moved to them. \
-                Until then, confirms can wait for it, and it serves no clients"
+                Until then, confirms can wait for it, it serves no clients, and it can lack the data for a failover"
             .to_owned(),
         next_step: "Follow the moves with list_shards. If they cannot complete, add a node or disk space, or restart this node \
                     without cluster.standby".to_owned(),

@@ -128,6 +128,15 @@ impl Admin {
                 "Free disk space on that node, or consume the queued messages".to_owned(),
             ));
         }
+        if let Some(error) = self.integrity().catch_up_error() {
+            problems.push(problem(
+                "disk_error_in_catch_up",
+                Severity::Critical,
+                format!("A replica on node {node} cannot catch up because of disk errors"),
+                format!("Its disk returns errors, so the node reports no room for shards: {error}"),
+                "Check the disk with dmesg, and its free inodes with df -i. Repair or replace it, or remove the node from the cluster".to_owned(),
+            ));
+        }
         if alarms.contains(&"frozen disk") {
             problems.push(problem(
                 "frozen_disk",

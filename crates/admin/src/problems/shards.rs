@@ -1,17 +1,16 @@
 //! Shards that have lost their majority while the rest of the cluster works, shards that too few voters protect, and moves that wait.
 
-use cluster::placement::{MIN_VOTERS, ShardRecord};
+use cluster::placement::MIN_VOTERS;
 use durable::{METADATA, shard_group};
-use topology::ShardId;
+use serde_json::Value;
+use topology::{QueueRecord, ShardId};
 
-use super::{Problem, Severity};
+use super::{Problem, Severity, worst};
 use crate::Admin;
-use crate::shard_placement::SPACE_REMEDY;
+use crate::shard_placement::{CONNECTION_REMEDY, SPACE_REMEDY};
 
 /// The most queues that one problem names. `list_queues name state` shows all of them.
 const MAX_NAMED_QUEUES: usize = 10;
-/// The most missing connections that one problem names. A cluster can lack hundreds.
-const MAX_NAMED_CONNECTIONS: usize = 10;
 
 impl Admin {
     pub(super) fn problems_of_shards(&self) -> Vec<Problem> {
@@ -30,30 +29,40 @@ impl Admin {
             since_ms: None,
             weight: 0,
         });
-        let waiting = shortage.into_iter().chain(self.moves_without_connection());
-        shards.iter().filter_map(|shard| self.problem_of_shard(*shard)).chain(waiting).collect()
-    }
-
-    /// Reports the moves whose receivers lack a connection to another member.
-    fn moves_without_connection(&self) -> Option<Problem> {
-        let (pairs, map) = (self.node.membership().disconnected_pairs(), self.node.membership().shard_map());
-        let is_waiting = |record: &&ShardRecord| {
-            pairs.iter().flatten().any(|node| record.target.contains(node) && !record.replicas.contains(node))
-        };
-        let count = map.rules().shards.values().filter(is_waiting).count();
-        let named =
-            pairs.iter().take(MAX_NAMED_CONNECTIONS).map(|pair| pair.map(|node| self.name_of(node)).join(" and "));
-        (count > 0).then(|| Problem {
+        let unreachable = self.missing_connections(&shards).map(|missing| Problem {
             kind: "no_connection_for_move",
             severity: Severity::Warning,
             object: ("cluster", None, self.node.cluster_name()),
-            title: format!("The moves of {count} shards wait for inter-node connections"),
-            cause: format!("These running nodes are not connected: {}", named.collect::<Vec<_>>().join("; ")),
-            next_step: "Let every node reach the inter-node port of every other node, or shrink the unreachable nodes"
-                .to_owned(),
+            title: format!("The moves of {} shards wait for inter-node connections", missing.shards),
+            cause: missing.cause,
+            next_step: CONNECTION_REMEDY.to_owned(),
             since_ms: None,
             weight: 0,
-        })
+        });
+        shards.iter().filter_map(|shard| self.problem_of_shard(*shard)).chain(shortage).chain(unreachable).collect()
+    }
+
+    /// The unavailable queues of these virtual hosts. It is for users who may not see the problems of shards, which name other queues too.
+    pub fn problems_of_unavailable_queues(&self, vhosts: &[String]) -> Vec<Value> {
+        let mut shards: Vec<ShardId> = self.node.shards().table().shard_ids().collect();
+        shards.retain(|shard| self.is_shard_unavailable(*shard));
+        let mut problems = Vec::new();
+        for vhost in vhosts.iter().filter(|_| !shards.is_empty()).filter_map(|name| self.node.directory().vhost(name)) {
+            let is_unavailable = |queue: &&QueueRecord| queue.location.shard().is_some_and(|it| shards.contains(&it));
+            let topology = vhost.read();
+            let queues = topology.queues().map(|queue| &**queue).filter(is_unavailable);
+            problems.extend(queues.map(|queue| queue_unavailable(vhost.name(), queue)));
+        }
+        worst(problems)
+    }
+
+    /// The problem of a queue whose shard is unavailable.
+    pub(super) fn unavailable_queue(&self, vhost: &str, queue: &QueueRecord) -> Option<Value> {
+        self.is_shard_unavailable(queue.location.shard()?).then(|| queue_unavailable(vhost, queue).to_json())
+    }
+
+    fn is_shard_unavailable(&self, shard: ShardId) -> bool {
+        !self.node.membership().has_writable_quorum(shard_group(shard))
     }
 
     fn problem_of_shard(&self, shard: ShardId) -> Option<Problem> {
@@ -70,7 +79,7 @@ impl Admin {
             since_ms: None,
             weight: 0,
         };
-        if !membership.has_writable_quorum(group) {
+        if self.is_shard_unavailable(shard) {
             let is_frozen = membership.needs_frozen_disk(group);
             let (members, nodes) = (self.node.peers().members(), membership.nodes());
             let has_replaced_voter = voters.iter().any(|voter| !members.contains(voter));
@@ -115,5 +124,18 @@ impl Admin {
                     .to_owned(),
             )
         })
+    }
+}
+
+fn queue_unavailable(vhost: &str, queue: &QueueRecord) -> Problem {
+    Problem {
+        kind: "queue_unavailable",
+        severity: Severity::Critical,
+        object: ("queue", Some(vhost.to_owned()), queue.name.to_string()),
+        title: format!("Queue '{}' is unavailable", queue.name),
+        cause: "Most of the nodes that store it are down or cannot write. Its publishers and consumers wait".to_owned(),
+        next_step: "An operator finds the nodes and the remedy with: rabbitmq-diagnostics problems".to_owned(),
+        since_ms: None,
+        weight: 0,
     }
 }

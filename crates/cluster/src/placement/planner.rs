@@ -167,9 +167,10 @@ impl Planner<'_> {
 
     /// Whether the records assign the replicas. Otherwise every member copies every shard at once, whatever its disk space.
     pub fn is_partial(&self) -> bool {
-        // Only the records show that such a member still has votes.
+        // Only the records show that a future standby still has votes.
         let is_listed = |node| self.rules.shards.values().any(|record| record.replicas.contains(node));
-        self.members.len() > self.factor
+        // The other nodes count it as a member. With more members than the factor, they change no replicas without records.
+        self.members.len() + self.future_standbys.len() > self.factor
             || self.future_standbys.iter().any(is_listed)
             || self.lacks_room_for_all_shards()
     }
@@ -232,7 +233,12 @@ impl Planner<'_> {
         let mut shards: Vec<Shard> = records.iter().map(shard).collect();
         let reserves: Vec<MemberId> = self.members.iter().copied().filter(|it| !self.eligible.contains(it)).collect();
         targets::choose(self.rules, self.factor, self.eligible, &reserves, self.connected, &mut shards);
-        for (record, shard) in records.values_mut().zip(shards) {
+        for (record, mut shard) in records.values_mut().zip(shards) {
+            // A future standby keeps its replica while the members that could take it are down.
+            let missing = self.factor.min(self.members.len()).saturating_sub(shard.nodes.len());
+            let has_replica = |node: &&MemberId| record.replicas.contains(node) || record.next.contains(node);
+            shard.nodes.extend(self.future_standbys.iter().filter(has_replica).take(missing));
+            shard.nodes.sort_unstable();
             record.target = if shard.nodes.is_empty() { record.next.clone() } else { shard.nodes };
         }
     }
@@ -245,6 +251,12 @@ impl Planner<'_> {
             // A shard without a leader cannot move, and must not delay the others.
             let Some(report) = self.reports.get(group).filter(|it| it.epoch == Some(record.epoch)) else { continue };
             self.replace_unresponsive_target(record, report.bytes);
+            // A receiver reports no room if its disk fails or has filled up during the copy. The senders would keep their logs for it.
+            let is_full = |node: MemberId| self.room.get(&node) == Some(&0) && report.bytes > 0;
+            if record.incoming().is_some_and(is_full) && !self.has_last_replica(record) && !has_only_its_founder(record)
+            {
+                record.next.clone_from(&record.replicas);
+            }
             let has_failed = |node: &MemberId| self.lost.contains(node) || !record.target.contains(node);
             // A step that only removes replicas can wait for a learner that has failed.
             let is_stuck = |node: &MemberId| !self.is_healthy(*node) && has_failed(node);
@@ -260,6 +272,7 @@ impl Planner<'_> {
                 None => {}
             }
             if record.founders.is_empty() && record.next == record.replicas {
+                self.restore_zone_spread(*group, record, report.bytes);
                 idle.push((record, report));
             }
         }
@@ -268,9 +281,7 @@ impl Planner<'_> {
         idle.sort_by_key(|(record, report)| (running(record), Reverse(report.bytes)));
         for (record, report) in idle {
             self.replace_full_target(record, report.bytes);
-            // The last replica of a shard does not wait for space. A disk alarm is preferable to a single copy.
-            let is_member = |node: &&MemberId| self.members.contains(node) || self.future_standbys.contains(node);
-            let is_last_replica = record.replicas.iter().filter(is_member).count() == 1 && record.replicas.len() > 1;
+            let is_last_replica = self.has_last_replica(record);
             let copying = |node: &MemberId| incoming.get(node).copied().unwrap_or_default();
             let fits = |node: &MemberId| self.fits(*node, copying(node).bytes.saturating_add(report.bytes));
             let is_reachable = |node: &MemberId| running(record) < self.factor || !self.partly_connected.contains(node);
@@ -288,36 +299,77 @@ impl Planner<'_> {
         }
     }
 
+    /// Whether all other replicas were removed. The copy then does not wait for space, because a disk alarm is preferable to a single copy.
+    fn has_last_replica(&self, record: &ShardRecord) -> bool {
+        let is_member = |node: &&MemberId| self.members.contains(node) || self.future_standbys.contains(node);
+        record.replicas.iter().filter(is_member).count() == 1 && record.replicas.len() > 1
+    }
+
     fn fits(&self, node: MemberId, bytes: u64) -> bool {
         self.room.get(&node).is_none_or(|room| bytes <= room / ROOM_PER_BYTE)
     }
 
-    /// Replaces a target that has no space for a shard which lacks a replica or must leave a node. A move that only evens out the
-    /// load waits for the space instead.
+    /// Whether a shard lacks a replica or must leave a node.
+    fn lacks_eligible_replica(&self, record: &ShardRecord) -> bool {
+        record.replicas.iter().filter(|node| self.eligible.contains(node)).count() < self.factor
+    }
+
+    /// Whether the moves of a shard restore its factor or its zone spread. Other moves only even out the load.
+    fn is_move_required(&self, record: &ShardRecord) -> bool {
+        let crowding = |nodes: &[MemberId]| nodes.iter().map(|it| self.count_in_zone_of(*it, nodes)).sum::<usize>();
+        self.lacks_eligible_replica(record) || crowding(&record.target) < crowding(&record.replicas)
+    }
+
+    /// Replaces a target that has no space for a required move. Other moves wait for the space instead. The zone spread is given up only
+    /// to rebuild a replica.
     fn replace_full_target(&self, record: &mut ShardRecord, bytes: u64) {
+        let is_complete = record.replicas.iter().filter(|node| self.is_healthy(**node)).count() >= self.factor;
+        let (is_required, is_rebuild) =
+            (self.is_move_required(record), !is_complete && self.lacks_eligible_replica(record));
         let ShardRecord { replicas, target, .. } = record;
         let is_full = |node: &MemberId| !replicas.contains(node) && !self.fits(*node, bytes);
-        let is_required = replicas.iter().filter(|node| self.eligible.contains(node)).count() < self.factor;
         let Some(full) = target.iter().copied().find(is_full).filter(|_| is_required) else { return };
-        let in_same_zone = |node: MemberId| {
-            let zone = self.rules.zone_of(node);
-            target.iter().filter(|it| **it != full && zone.is_some() && self.rules.zone_of(**it) == zone).count()
-        };
-        let candidates =
-            self.eligible.iter().filter(|it| !target.contains(it) && self.is_healthy(**it) && !is_full(it));
+        let others: Vec<MemberId> = target.iter().copied().filter(|node| *node != full).collect();
+        let in_same_zone = |node: MemberId| self.count_in_zone_of(node, &others);
+        let candidates = self.eligible.iter().filter(|it| {
+            let is_in_allowed_zone = is_rebuild || in_same_zone(**it) <= in_same_zone(full);
+            !target.contains(it) && self.is_healthy(**it) && !is_full(it) && is_in_allowed_zone
+        });
         let Some(&other) = candidates.min_by_key(|node| (in_same_zone(**node), Reverse(self.room.get(*node)))) else {
             return;
         };
-        target.retain(|node| *node != full);
-        target.push(other);
+        *target = [others, vec![other]].concat();
         target.sort_unstable();
     }
 
-    /// Replaces an unresponsive target of a shard which lacks a replica or must leave a node, unless the zone spread needs that target.
-    /// A move that only evens out the load waits for the node instead.
-    fn replace_unresponsive_target(&self, record: &mut ShardRecord, bytes: u64) {
+    /// Moves one replica of a shard that has reached its target to a zone with fewer of them. A full node or a successor can
+    /// have required a worse spread until the shard had regained its factor. The move waits for disk space.
+    fn restore_zone_spread(&self, group: GroupId, record: &mut ShardRecord, bytes: u64) {
         let ShardRecord { replicas, target, .. } = record;
-        let is_required = replicas.iter().filter(|node| self.eligible.contains(node)).count() < self.factor;
+        if self.rules.zones.is_empty() || replicas != target || !target.iter().all(|node| self.eligible.contains(node))
+        {
+            return;
+        }
+        let movable = target.iter().copied().filter(|node| self.rules.leaders.get(&group) != Some(node));
+        let load = |node: &MemberId| self.rules.shards.values().filter(|it| it.target.contains(node)).count();
+        let crowded = movable.filter(|node| self.count_in_zone_of(*node, target) > 0);
+        let Some(from) = crowded.max_by_key(|node| (self.count_in_zone_of(*node, target), load(node))) else { return };
+        let others: Vec<MemberId> = target.iter().copied().filter(|node| *node != from).collect();
+        let in_same_zone = |node: &MemberId| self.count_in_zone_of(*node, &others);
+        let better =
+            self.eligible.iter().filter(|node| !target.contains(node) && in_same_zone(node) < in_same_zone(&from));
+        let rank =
+            |node: &&MemberId| (in_same_zone(node), !self.is_healthy(**node), !self.fits(**node, bytes), load(node));
+        if let Some(&to) = better.min_by_key(rank) {
+            *target = [others, vec![to]].concat();
+            target.sort_unstable();
+        }
+    }
+
+    /// Replaces an unresponsive target of a required move, unless the zone spread needs that target. Other moves wait for the node instead.
+    fn replace_unresponsive_target(&self, record: &mut ShardRecord, bytes: u64) {
+        let is_required = self.is_move_required(record);
+        let ShardRecord { replicas, target, .. } = record;
         // A running replica is given up only if all remaining ones are running. An unresponsive replica then blocks the move too.
         let must_leave = |node: &MemberId| self.connected.contains(node) && !self.eligible.contains(node);
         let has_leaving_replica = replicas.iter().any(|node| must_leave(node) && !target.contains(node));

@@ -182,6 +182,56 @@ fn each_step_of_a_move_keeps_one_replica_per_zone() {
     assert_eq!(model.counts(true), [0, 0, 0, 12, 12, 12]);
 }
 
+/// Six nodes in three zones. Node 6, which shares its zone with node 5, has no room.
+fn zones_with_a_full_node() -> Model {
+    let mut model = Model::new(6, 3, 16);
+    model.rules.zones = (1..).map(member).zip(["a", "a", "b", "b", "c", "c"].map(Box::from)).collect();
+    model.converge();
+    model.room.insert(member(6), 1999);
+    model
+}
+
+#[test]
+fn a_shrink_waits_for_room_in_its_zone() {
+    let mut model = zones_with_a_full_node();
+    model.shrunk.insert(member(5));
+    (0..200).for_each(|round| model.step(round == 0));
+    assert_eq!(model.counts(true), [6; 6]);
+}
+
+#[test]
+fn a_rebuild_in_another_zone_is_undone_when_its_own_zone_has_room() {
+    let mut model = zones_with_a_full_node();
+    model.members.retain(|node| *node != member(5));
+    (0..200).for_each(|round| model.step(round == 0));
+    let counts = model.counts(true);
+    assert_eq!((counts.iter().sum::<usize>(), counts[4]), (36, 6));
+    model.room.clear();
+    (0..200).for_each(|_| model.step(false));
+    for record in model.rules.shards.values() {
+        let zones: BTreeSet<_> = record.replicas.iter().map(|node| &model.rules.zones[node]).collect();
+        assert_eq!((zones.len(), &record.target), (3, &record.replicas), "{record:?}");
+    }
+}
+
+#[test]
+fn a_move_into_a_new_zone_takes_any_usable_node_of_that_zone() {
+    for (usable, other) in [(5, 6), (6, 5)] {
+        for is_full in [true, false] {
+            let mut model = Model::new(4, 3, 17);
+            model.rules.zones = (1..).map(member).zip(["a", "a", "b", "b", "c", "c"].map(Box::from)).collect();
+            model.converge();
+            model.members = (1..=6).map(member).collect();
+            model.room.extend([(member(5), 1999), (member(6), 1999)]);
+            (0..50).for_each(|round| model.step(round == 0));
+            model.room.retain(|node, _| is_full && *node == member(other));
+            model.unresponsive.extend((!is_full).then_some(member(other)));
+            (0..300).for_each(|_| model.step(false));
+            assert_eq!(model.counts(true)[usable as usize - 1], 12, "{:?}", model.rules.shards);
+        }
+    }
+}
+
 #[test]
 fn a_replacement_gets_the_shards_of_its_predecessor_although_another_node_is_emptier() {
     let mut model = Model::new(5, 3, 5);
@@ -431,6 +481,19 @@ fn the_replicas_of_two_future_standbys_wait_for_room() {
     let copies = model.copies;
     (0..200).for_each(|round| model.step(round == 0));
     assert_eq!(model.copies, copies);
+}
+
+#[test]
+fn future_standbys_keep_their_replicas_until_other_members_return() {
+    let mut model = Model::new(5, 3, 15);
+    model.down.extend([2, 3].map(member));
+    model.converge();
+    model.future_standbys = model.members.split_off(3);
+    model.converge();
+    assert!(model.rules.shards.values().all(|record| record.replicas == [1, 4, 5].map(member)));
+    model.down.clear();
+    model.converge();
+    assert!(model.rules.shards.values().all(|record| record.replicas == [1, 2, 3].map(member)));
 }
 
 #[test]

@@ -125,10 +125,12 @@ export class Screen {
   outage() {
     const { has_quorum: hasQuorum, serving_node: node, nodes, running_nodes: reachable } = this.status();
     if (hasQuorum !== false) return null;
+    const reachesMost = 2 * (reachable ?? 0) > (nodes ?? 0);
+    const headline = reachesMost ? `The metadata or some shards have no majority: node ${node}` : `Node ${node} has no majority: it`;
     return h(
       'p',
       { class: 'banner', role: 'alert', key: 'outage' },
-      h('strong', null, `Node ${node} has no majority: it can reach ${reachable} of ${nodes} nodes.`),
+      h('strong', null, `${headline} can reach ${reachable} of ${nodes} nodes.`),
       ' Its clients cannot use the durable queues of the affected shards, and its figures and lists can be incomplete. Start the stopped nodes or repair the network. ',
       h('a', { href: '#/problems' }, 'View problems'),
     );

@@ -19,6 +19,9 @@ pub(crate) async fn list(call: &mut Call) -> Outcome {
     };
     if !is_monitor(&user) {
         let vhosts = call.visible_vhosts()?;
+        if call.query.get("queue").is_none() {
+            problems.splice(0..0, call.admin.problems_of_unavailable_queues(&vhosts));
+        }
         problems.retain(|problem| {
             let vhost = problem["object"]["vhost"].as_str();
             vhost.is_some_and(|vhost| vhosts.iter().any(|visible| visible == vhost))

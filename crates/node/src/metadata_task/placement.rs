@@ -73,7 +73,14 @@ impl ReplicatedMetadata {
         }
         let (me, election_timeout_ms) =
             (self.peers.me(), u64::try_from(self.peers.election_timeout().as_millis()).ok());
-        let own = PlacementSettings { election_timeout_ms, ..self.settings.placement.clone() };
+        let mut own = PlacementSettings { election_timeout_ms, ..self.settings.placement.clone() };
+        // The values of a standby do not count. Those of a future standby would, and added shards are permanent.
+        let is_future_standby =
+            self.shards.membership().wants_standby() && !self.placement.stored.standbys.contains(&me);
+        if let Some(previous) = published.0.get(&me).filter(|_| is_future_standby) {
+            (own.replication_factor, own.shards, own.replace_after_ms) =
+                (previous.replication_factor, previous.shards, previous.replace_after_ms);
+        }
         let is_member = self.state.nodes.contains_key(&me.raw());
         let is_needed = self.state.nodes.len() > 1 || published.0.contains_key(&me);
         if is_member && is_needed && published.0.get(&me) != Some(&own) {

@@ -33,7 +33,8 @@ pub(crate) fn changes(
     let default = if is_large && scale.has_default_shards { SHARDS_PER_NODE * members.len() as u32 } else { 0 };
     let count = scale.shards.max(default).min(ShardId::MAX_COUNT);
     let has_requests = !stored.recoveries.is_empty() || stored.is_replan_requested;
-    if !is_large && stored.shards.is_empty() && count <= shards.table().shard_count() && !has_requests {
+    let needs_records = members.len() + future_standbys.len() > scale.factor;
+    if !needs_records && stored.shards.is_empty() && count <= shards.table().shard_count() && !has_requests {
         return Vec::new();
     }
     let connected: Vec<MemberId> = peers.connected().into_iter().chain([peers.me()]).collect();

@@ -241,26 +241,33 @@ impl Membership {
         self.shard_map().assignments.iter().skip(1).map(|assignment| assignment.leader).collect()
     }
 
+    /// The durable shards that can take a new queue, or all if none can.
+    pub fn shards_for_new_queues(&self) -> Vec<ShardId> {
+        let map = self.shard_map();
+        let is_available = |shard| map.founders(shard).is_empty() && self.has_writable_quorum(shard_group(shard));
+        // A shard can lack a leader although its assumed voters are running. A node that has just started does not know all leaders.
+        let is_led =
+            |shard| self.peers.had_time_to_connect() && self.groups.leader(shard).is_some() && is_available(shard);
+        let all = || self.groups.table().shard_ids().collect();
+        self.select_shards(is_led).or_else(|| self.select_shards(is_available)).unwrap_or_else(all)
+    }
+
     /// Chooses the durable shard for a new queue.
     pub fn shard_for_new_queue(&self, locator: LeaderLocator) -> ShardId {
-        let (table, map) = (self.groups.table(), self.shard_map());
-        let select = |wanted: &dyn Fn(ShardId) -> bool| {
-            Some(table.shard_ids().filter(|shard| wanted(*shard)).collect::<Vec<_>>()).filter(|it| !it.is_empty())
-        };
-        let available = || {
-            let is_available = |shard| map.founders(shard).is_empty() && self.has_writable_quorum(shard_group(shard));
-            // A shard can lack a leader although its assumed voters are running. A node that has just started does not know all leaders.
-            let is_led =
-                |shard| self.peers.had_time_to_connect() && self.groups.leader(shard).is_some() && is_available(shard);
-            select(&is_led).or_else(|| select(&is_available)).unwrap_or_else(|| table.shard_ids().collect())
-        };
+        let (table, available) = (self.groups.table(), || self.shards_for_new_queues());
         let leads = |shard| {
             self.groups.status(shard).is_some_and(|view| view.leading) && !self.needs_frozen_disk(shard_group(shard))
         };
         table.assign_queue(self.peers.now(), || match locator {
-            LeaderLocator::ClientLocal => table.next_in_turn(&select(&leads).unwrap_or_else(available)),
+            LeaderLocator::ClientLocal => table.next_in_turn(&self.select_shards(leads).unwrap_or_else(available)),
             LeaderLocator::Balanced => table.least_loaded_shard(&available(), &self.preferred_leaders()),
         })
+    }
+
+    /// `None` if no shard is wanted.
+    fn select_shards(&self, is_wanted: impl Fn(ShardId) -> bool) -> Option<Vec<ShardId>> {
+        let selected: Vec<ShardId> = self.groups.table().shard_ids().filter(|shard| is_wanted(*shard)).collect();
+        (!selected.is_empty()).then_some(selected)
     }
 
     /// Recomputes the placement and passes it to the groups. Each group's leader acts on it.

@@ -310,7 +310,11 @@ fn placement_text(status: &Value) -> String {
     });
     let standbys = items(&placement["standbys"]).iter().map(|node| format!("Standby: {}\n", cell(node)));
     let shrunk = items(&placement["shrunk"]).iter().map(|node| format!("Shrunk: {}\n", cell(node)));
-    let lines: String = factor.into_iter().chain(standbys).chain(shrunk).chain(zones).chain(warnings).collect();
+    let names: Vec<String> = items(&placement["metadata_voters"]).iter().map(cell).collect();
+    let is_subset = (1..items(&status["nodes"]).len()).contains(&names.len());
+    let metadata = is_subset.then(|| format!("Metadata voters: {}\n", names.join(", ")));
+    let lines: String =
+        metadata.into_iter().chain(factor).chain(standbys).chain(shrunk).chain(zones).chain(warnings).collect();
     format!("Placement\n\nVoters per Raft group: {voters}\nSimultaneous node failures tolerated: {failures}\n{lines}\n")
 }
 

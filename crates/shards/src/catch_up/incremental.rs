@@ -135,6 +135,14 @@ impl CatchUp {
                 Ok(false) => {}
                 Err(error) => {
                     tracing::warn!(shard = self.shard_id.0, %error, "cannot store data during catch-up; retrying");
+                    // The free bytes that this node reports do not show a lack of inodes.
+                    if !error.is_full() || platform::lacks_inodes(self.context.store().dir()) {
+                        self.context.integrity().count_catch_up_error(&error);
+                    }
+                    if !error.is_full() {
+                        // The verification deletes the segments that this node cannot read. Each attempt would otherwise add a copy.
+                        self.verified_incarnation = None;
+                    }
                     self.back_off().await;
                 }
             }
@@ -374,7 +382,7 @@ impl CatchUp {
             }
         }
         if !blocking(move || copy.finish()).await?.is_empty() {
-            self.error_delay = ERROR_DELAY;
+            self.reset_error_delay();
         }
         Ok(unidentified)
     }
@@ -544,9 +552,16 @@ impl CatchUp {
         let stored = stored.await;
         self.checkpoint_at = Instant::now();
         if stored.is_ok() && has_data {
-            self.error_delay = ERROR_DELAY;
+            self.reset_error_delay();
         }
         stored
+    }
+
+    /// Data was stored. That is no progress on a failing disk, which may be unable to read the data.
+    fn reset_error_delay(&mut self) {
+        if self.context.integrity().catch_up_error().is_none() {
+            self.error_delay = ERROR_DELAY;
+        }
     }
 }
 

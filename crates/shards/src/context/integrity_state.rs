@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use replication::DataLoss;
@@ -22,6 +22,10 @@ const MAX_OPEN_FINDINGS: usize = 1024;
 const MAX_REPAIRED_FINDINGS: usize = 100;
 /// Catch-up requests that a node has in flight, over all shards. Two keep the connection busy without delaying Raft traffic much.
 const MAX_CATCH_UP_REQUESTS: usize = 2;
+/// A disk counts as failing from this many I/O errors of catch-ups on. A single transient error must not cancel a move.
+const FAILING_DISK_ERRORS: u32 = 3;
+/// Those errors are forgotten this long after the last one. It exceeds the longest delay between two attempts.
+const CATCH_UP_ERROR_TTL: Duration = Duration::from_secs(60);
 
 /// The limits of catch-up and scrubbing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,6 +107,15 @@ struct State {
     remaining: BTreeMap<ShardId, u64>,
     /// The shards whose catch-up has no disk space for its data.
     without_space: BTreeSet<ShardId>,
+    catch_up_errors: Option<CatchUpErrors>,
+}
+
+/// The recent disk errors of all catch-ups, other than a full disk.
+#[derive(Debug)]
+struct CatchUpErrors {
+    count: u32,
+    last: String,
+    expires_at: Instant,
 }
 
 /// The state of scrubbing, repair and catch-up on this node.
@@ -192,6 +205,19 @@ impl Integrity {
         };
     }
 
+    /// The last disk error of a catch-up, if such errors repeat.
+    pub fn catch_up_error(&self) -> Option<String> {
+        let state = self.state.lock();
+        let errors = state.catch_up_errors.as_ref()?;
+        (errors.count >= FAILING_DISK_ERRORS && Instant::now() < errors.expires_at).then(|| errors.last.clone())
+    }
+
+    pub(crate) fn count_catch_up_error(&self, error: &StorageError) {
+        let (now, errors) = (Instant::now(), &mut self.state.lock().catch_up_errors);
+        let count = errors.take().filter(|it| now < it.expires_at).map_or(1, |it| it.count.saturating_add(1));
+        *errors = Some(CatchUpErrors { count, last: error.to_string(), expires_at: now + CATCH_UP_ERROR_TTL });
+    }
+
     /// Records corruption, and has it repaired. Repeated reports have no effect.
     pub(crate) fn found(&self, subject: Subject, file: PathBuf, detail: &str) {
         self.record(subject, file, detail, None);
@@ -275,9 +301,9 @@ impl Integrity {
         read_errors.iter().any(|file| state.open.get(&Subject::Messages(*file)).is_none_or(|it| !it.is_loss_accepted))
     }
 
-    /// Whether an operator has declared the read errors of a stream segment permanent.
-    pub(crate) fn is_loss_accepted(&self, segment: &Path) -> bool {
-        self.state.lock().open.values().any(|it| it.is_loss_accepted && it.file == segment)
+    /// Whether an operator has declared the read errors of a file permanent.
+    pub(crate) fn is_loss_accepted(&self, file: &Path) -> bool {
+        self.state.lock().open.values().any(|it| it.is_loss_accepted && it.file == file)
     }
 
     /// Ends the acceptance for a stream segment that has no bad blocks any more. Its findings can remain until retention.

@@ -124,6 +124,28 @@ impl Segments {
         from: u64,
         max_bytes: u64,
     ) -> Result<Vec<Message>, StorageError> {
+        self.read_runs(group, queue, from, max_bytes, Skipped::Lost)
+    }
+
+    /// Like [`Segments::read_queue`], for a caller that repairs the missing messages. It reports no loss.
+    pub fn read_intact(
+        &self,
+        group: GroupId,
+        queue: QueueKey,
+        from: u64,
+        max_bytes: u64,
+    ) -> Result<Vec<Message>, StorageError> {
+        self.read_runs(group, queue, from, max_bytes, Skipped::Kept)
+    }
+
+    fn read_runs(
+        &self,
+        group: GroupId,
+        queue: QueueKey,
+        from: u64,
+        max_bytes: u64,
+        skipped: Skipped,
+    ) -> Result<Vec<Message>, StorageError> {
         let runs = self.runs(group, queue);
         let mut runs = runs.iter().filter(|run| run.last >= from).peekable();
         // Runs may overlap, so those that have begun are merged by sequence.
@@ -134,7 +156,7 @@ impl Segments {
             let lowest = begun.iter().map(|(message, _)| message.sequence).min();
             while let Some(run) = runs.next_if(|run| lowest.is_none_or(|lowest| run.first <= lowest)) {
                 let Some(mut cursor) = self.shared.cursor_at(run.segment, queue, from)? else { continue };
-                if let Some(message) = self.shared.next_good_from(&mut cursor, from)? {
+                if let Some(message) = self.shared.next_good_from(&mut cursor, from, skipped)? {
                     begun.push((message, cursor));
                 }
                 if lowest.is_none() {
@@ -152,7 +174,7 @@ impl Segments {
             if bytes > max_bytes && !found.is_empty() {
                 return Ok(found);
             }
-            if let Some(next) = self.shared.next_good_from(&mut cursor, from)? {
+            if let Some(next) = self.shared.next_good_from(&mut cursor, from, skipped)? {
                 begun.push((next, cursor));
             }
             // A crash may have left a message in two segments.
@@ -163,11 +185,21 @@ impl Segments {
     }
 }
 
+/// What becomes of the corrupt messages that a read skips.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Skipped {
+    /// The caller continues without them.
+    Lost,
+    /// The caller detects that a live one is missing, and keeps its segment for a repair.
+    Kept,
+}
+
 impl Shared {
-    /// Runs a read that skips corruption, and reports what it skipped as lost. Fails if it skipped a bad block.
-    pub(super) fn reporting_loss<T>(
+    /// Runs a read that skips corruption, and reports a loss. Fails if it skipped a bad block.
+    pub(super) fn skipping_corruption<T>(
         &self,
         cursor: &mut Cursor,
+        skipped: Skipped,
         read: impl FnOnce(&mut Cursor, &mut Option<StorageError>) -> Result<T, StorageError>,
     ) -> Result<T, StorageError> {
         let mut corruption = None;
@@ -176,8 +208,10 @@ impl Shared {
             if error.is_refusal() {
                 return Err(error);
             }
-            self.has_lost.store(true, Ordering::Relaxed);
-            tracing::error!(%error, resumed_at_offset = cursor.offset, "messages in a segment are unreadable and are lost on this node");
+            if skipped == Skipped::Lost {
+                self.has_lost.store(true, Ordering::Relaxed);
+                tracing::error!(%error, resumed_at_offset = cursor.offset, "messages in a segment are unreadable and are lost on this node");
+            }
         }
         result
     }
@@ -233,9 +267,14 @@ impl Shared {
         }
     }
 
-    /// The next intact message from a sequence number on. Corrupt ones are reported as lost.
-    fn next_good_from(&self, cursor: &mut Cursor, sequence: u64) -> Result<Option<Message>, StorageError> {
-        self.reporting_loss(cursor, |cursor, corruption| {
+    /// The next intact message from a sequence number on.
+    fn next_good_from(
+        &self,
+        cursor: &mut Cursor,
+        sequence: u64,
+        skipped: Skipped,
+    ) -> Result<Option<Message>, StorageError> {
+        self.skipping_corruption(cursor, skipped, |cursor, corruption| {
             while let Some(item) = self.next_item(cursor, corruption)? {
                 if item.sequence >= sequence
                     && let Some(message) = self.load_intact(cursor, item, corruption)?

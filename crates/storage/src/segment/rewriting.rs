@@ -9,6 +9,7 @@ use super::{
     Alive, Run, Segment, Segments, Shared,
     cursor::{Cursor, Item},
     output::{Output, StoredBody},
+    reading::Skipped,
 };
 use crate::{
     error::StorageError,
@@ -105,6 +106,7 @@ impl Segments {
     }
 
     /// Like [`Segments::rewrite`], but changes nothing and returns `Damaged` if it finds fewer than `messages` live messages.
+    /// `messages` is zero or the number of all live messages. In the second case no message can be lost, so no loss is reported.
     pub fn rewrite_at_least(
         &self,
         group: GroupId,
@@ -114,9 +116,10 @@ impl Segments {
     ) -> Result<Vec<Run>, StorageError> {
         // Each segment is sorted by queue and sequence, so they are merged; one message of each is in memory at a time.
         let mut sources = BinaryHeap::new();
+        let skipped = if messages == 0 { Skipped::Lost } else { Skipped::Kept };
         for &segment in segments {
             if let Some(cursor) = self.shared.cursor_over(segment)? {
-                sources.extend(Source::next_of(&self.shared, cursor)?);
+                sources.extend(Source::next_of(&self.shared, cursor, skipped)?);
             }
         }
         let sharing: Vec<SegmentNumber> = {
@@ -144,7 +147,7 @@ impl Segments {
                 let load = |cursor: &mut Cursor, corruption: &mut _| self.shared.load_intact(cursor, item, corruption);
                 if output.add_reference(queue, sequence, moved.get(&location).copied(), starts_run)? {
                     last = Some((queue, sequence));
-                } else if let Some(message) = self.shared.reporting_loss(&mut cursor, load)? {
+                } else if let Some(message) = self.shared.skipping_corruption(&mut cursor, skipped, load)? {
                     last = Some((queue, sequence));
                     let stored = output.add(queue, sequence, [&[], &message.body], starts_run)?;
                     if sharing.contains(&cursor.segment) {
@@ -152,7 +155,7 @@ impl Segments {
                     }
                 }
             }
-            sources.extend(Source::next_of(&self.shared, cursor)?);
+            sources.extend(Source::next_of(&self.shared, cursor, skipped)?);
         }
         if output.count() < messages {
             return Err(StorageError::damaged(&self.shared.dir, 0, "live messages are unreadable"));
@@ -177,8 +180,9 @@ struct Source {
 }
 
 impl Source {
-    fn next_of(shared: &Shared, mut cursor: Cursor) -> Result<Option<Source>, StorageError> {
-        let item = shared.reporting_loss(&mut cursor, |cursor, corruption| shared.next_item(cursor, corruption))?;
+    fn next_of(shared: &Shared, mut cursor: Cursor, skipped: Skipped) -> Result<Option<Source>, StorageError> {
+        let next = |cursor: &mut Cursor, corruption: &mut _| shared.next_item(cursor, corruption);
+        let item = shared.skipping_corruption(&mut cursor, skipped, next)?;
         Ok(item.map(|item| Source { item, cursor }))
     }
 
