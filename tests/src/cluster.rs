@@ -182,6 +182,10 @@ impl Cluster {
         arguments.extend(["--cluster-secret-file".into(), self.directory.path().join("secret").into_os_string()]);
         let data_dir = Some(self.directory.path().join(name));
         let mut config = config.to_owned();
+        if !config.contains("cluster.formation_delay") {
+            // The default would add three seconds to every test.
+            config += "\ncluster.formation_delay = 0\n";
+        }
         if !config.contains("cluster.full_restart_timeout") {
             // Many tests restart only a majority, which would otherwise wait for most of a test's timeout.
             config += "\ncluster.full_restart_timeout = 500\n";

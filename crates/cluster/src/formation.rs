@@ -3,14 +3,14 @@
 //! Each node sends its state in an [`Announcement`] to every connected node. A node without a cluster accepts one [`Agreement`]:
 //!
 //! - Its own proposal, which names itself and all connected nodes of the list. It proposes only if they are a majority of the list, have
-//!   the same list, and have neither a cluster nor an agreement. The node with the first name proposes, after [`GRACE`] or when the list
-//!   is complete.
+//!   the same list, and have neither a cluster nor an agreement. The node with the first name proposes, after its
+//!   [delay](Formation::with_delay). It waits at least [`GRACE`] while the list is incomplete.
 //! - The agreement of another node, if it names this node as a founder.
 //!
 //! A node stores its agreement ([`Action::Agree`]) before it announces it. The cluster exists when a majority of the list has the same
 //! agreement, and the nodes then open their groups ([`Action::Begin`]). Two majorities of one list share a node, so at most one cluster
 //! forms. A late node, or one with an empty disk, joins that cluster ([`Action::Join`]). A node that has agreed to a different cluster
-//! has no data yet, and clears its data directory ([`Action::StartOver`]).
+//! has no data yet, and discards its agreement before it joins ([`Action::StartOver`]).
 //!
 //! If the list has one name, that node forms the cluster and all others join it. The caller can also let a node of a longer list
 //! begin alone, outside these rules, once it has established that no other listed node is running.
@@ -84,7 +84,7 @@ pub enum Action {
     Begin(Agreement),
     /// A cluster exists without this node. Open the groups without members, and wait to be added. This ends formation.
     Join(Id),
-    /// A different cluster has formed. Clear the data directory, which has no messages, and repeat formation.
+    /// A different cluster has formed. Discard the stored agreement, and continue as for [`Action::Join`].
     StartOver(Id),
 }
 
@@ -103,8 +103,8 @@ pub struct Formation {
     majority_since: Option<Duration>,
     /// The caller has received [`Action::Agree`], and has not stored the agreement yet.
     asked: bool,
-    /// See [`Self::with_full_grace`].
-    waits_for_grace: bool,
+    /// See [`Self::with_delay`].
+    delay: Duration,
 }
 
 impl Formation {
@@ -125,15 +125,15 @@ impl Formation {
             heard: BTreeMap::new(),
             majority_since: None,
             asked: false,
-            waits_for_grace: false,
+            delay: Duration::ZERO,
         }
     }
 
-    /// Makes the node wait for [`GRACE`] even if the list is complete. A sole founder may have lost its disk, and needs that time to
-    /// discover its existing cluster.
+    /// Delays this node's proposal even if the list is complete. The listed nodes may have lost their disks, and belong to a cluster that
+    /// has further members. Those need time to connect.
     #[must_use]
-    pub fn with_full_grace(mut self) -> Formation {
-        self.waits_for_grace = true;
+    pub fn with_delay(mut self, delay: Duration) -> Formation {
+        self.delay = delay;
         self
     }
 
@@ -225,8 +225,8 @@ impl Formation {
             return None;
         }
         let since = *self.majority_since.get_or_insert(now);
-        let complete = founders.len() == self.list.len() && !self.waits_for_grace;
-        let due = complete || now.saturating_sub(since) >= GRACE;
+        let delay = if founders.len() == self.list.len() { self.delay } else { self.delay.max(GRACE) };
+        let due = now.saturating_sub(since) >= delay;
         (due && founders[0] == self.own).then(|| Agreement::of(founders))
     }
 }

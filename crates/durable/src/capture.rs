@@ -2,7 +2,7 @@
 //!
 //! A capture holds locations, not messages. `shards::PinnedFiles` keeps the locations valid.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use parking_lot::Mutex;
 use queue::{Attempts, Chunk, ChunkKind, MessageRef, QueueId, Returned, Sequence, Shard};
@@ -44,6 +44,8 @@ pub struct CapturedQueue {
     pub live: Vec<(u64, u64)>,
     /// The returned messages, as sorted half-open ranges with equal attempts.
     pub attempts: Vec<(u64, u64, Attempts)>,
+    /// The messages that are being dead-lettered.
+    pub leaving: BTreeSet<u64>,
 }
 
 impl CapturedQueue {
@@ -97,6 +99,7 @@ impl Capture {
             let queue = queues.entry(saved.id).or_default();
             let machine = saved.into_machine(follower_settings());
             queue.next_sequence = machine.next_sequence().0;
+            queue.leaving = machine.leaving().map(|(Sequence(number), _)| number).collect();
             for (Sequence(number), Returned { attempts, .. }) in machine.returned() {
                 match queue.attempts.last_mut() {
                     Some(last) if (last.1, last.2) == (number, attempts) => last.1 += 1,

@@ -45,7 +45,7 @@ pub use event_facts::{channel_pid, connection_pid};
 pub use limits::{UserLimits, VhostLimits};
 pub use op::{Binding, Change, Changes, DeclareQueue, ENTRY_FORMAT, Input, Op, OpError, decode_entry};
 pub use queue_ids::{PLACE_BITS, declaration_of, index_of, is_durable, local_queue};
-pub use recovery::{LostEntries, RecoveryError, record_for, recover, recovered_queues, remove_alone};
+pub use recovery::{LostEntries, RECOVERED_VHOST, RecoveryError, record_for, recover, recovered_queues, remove_alone};
 pub use tally::{ByExchangeAndQueue, CHURN, Churn, Counted, Happened, MESSAGE_SIZES, Shown, Sizes, Tally};
 pub use vhost::Vhost;
 pub use vhost_defaults::{DefaultUser, DefaultValue, VhostDefaults};

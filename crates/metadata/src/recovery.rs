@@ -17,7 +17,7 @@ use crate::{admin, snapshot};
 /// Bytes of entries that are read at once.
 const READ_BYTES: u64 = 4 << 20;
 /// Takes the queues whose virtual host is unknown. It is created without permissions, so that no tenant reads another's messages.
-const RECOVERED_VHOST: &str = "recovered";
+pub const RECOVERED_VHOST: &str = "recovered";
 
 /// Why the metadata cannot be recovered.
 #[derive(Debug, thiserror::Error)]

@@ -15,6 +15,7 @@ use inboxes::{MetadataInput, Query, ShardInput};
 use metadata::{AdminOp, Change, ClusterOp, FORMER_CLUSTER_PREFIX, RESTORE, RESTORE_PROGRESS_PREFIX};
 use replication::{ClusterSettings, RunningNode, StartError, StoredFormation};
 use serde_json::Value;
+use shovel::{SHOVEL, STOPPED, UPSTREAM};
 use storage::{DiskFs, GroupId, GroupStatus, Identity, Index, Log, Snapshots, StorageError};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -33,6 +34,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_SEARCHED_ENTRIES: usize = 256;
 /// How often a recovering node checks whether it leads a shard.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The name of an empty snapshot. If it exists, the start that completes the recovery stops all shovels and federation upstreams.
+const STOP_LINKS: &str = "stop-links";
 
 /// What a stopped node has on disk.
 #[derive(Debug)]
@@ -208,11 +212,12 @@ pub fn last_write_ms(log: &Log, group: GroupId) -> Result<Option<u64>, StorageEr
     Ok(None)
 }
 
-/// Marks the data directory of a stopped node, so that the node starts as the only member of its cluster.
+/// Marks the data directory of a stopped node, so that the node starts as the only member of its cluster. With `stop_links`, its dynamic
+/// shovels and federation links do not connect.
 ///
 /// # Errors
 /// The directory is in use or cannot be written.
-pub fn begin(settings: &Settings) -> Result<(), StartError> {
+pub fn begin(settings: &Settings, stop_links: bool) -> Result<(), StartError> {
     let dir = &settings.data_dir;
     let (snapshots, _lock) = durable::open_snapshots(dir)?;
     if durable::is_leaving(dir) {
@@ -222,6 +227,11 @@ pub fn begin(settings: &Settings) -> Result<(), StartError> {
     durable::forget_dismissal(dir).map_err(StorageError::io("write to", dir))?;
     durable::abandon_repair(dir).map_err(StorageError::io("write to", dir))?;
     replication::stored_formation::quarantine_if_corrupt(&snapshots)?;
+    if stop_links {
+        snapshots.store(STOP_LINKS, &[])?;
+    } else {
+        snapshots.remove(STOP_LINKS)?;
+    }
     let mut random = [0; 16];
     getrandom::fill(&mut random).map_err(|error| StartError::Links(error.to_string()))?;
     Ok(stored_formation(settings, snapshots)?.begin_recovery(storage::identity::uuid(random))?)
@@ -238,6 +248,18 @@ fn pending(settings: &Settings) -> Option<(MemberId, StoredFormation)> {
 #[must_use]
 pub fn is_pending(settings: &Settings) -> bool {
     pending(settings).is_some()
+}
+
+/// Whether the next start of a stopped node completes a recovery that stops the shovels and federation links.
+#[must_use]
+pub fn stops_links(settings: &Settings) -> bool {
+    let has_record = |(_, snapshots, _lock): (_, Snapshots, _)| has_stop_links(&snapshots);
+    crate::startup_repair::open_existing(&settings.data_dir).is_some_and(has_record) && is_pending(settings)
+}
+
+/// The snapshot has no contents, so an unreadable one counts too.
+fn has_stop_links(snapshots: &Snapshots) -> bool {
+    !matches!(snapshots.load(STOP_LINKS), Ok(None))
 }
 
 /// Repeats the majority check before the start that completes a recovery. The other members can have returned since [`begin`].
@@ -344,7 +366,7 @@ impl Node {
         let former: Vec<_> =
             self.membership().nodes().into_iter().filter(|it| it.member != self.peers().me()).collect();
         let removed: Vec<&str> = former.iter().map(|node| node.name.as_str()).collect();
-        let neighbours = self.membership().neighbours();
+        let (neighbours, last_definition) = (self.membership().neighbours(), self.directory.metadata_applied());
         self.record_former_ids(&removed);
         let removals = former.iter().map(|node| ClusterOp::RemoveNode { member: node.member.raw() });
         // The log can contain the removal of this node, for example after an interrupted reset.
@@ -359,11 +381,21 @@ impl Node {
             self.metadata().send(MetadataInput::Change { change, reply_to: None });
         }
         self.invalidate_restore_progress();
+        let snapshots = self.store().snapshots();
+        if has_stop_links(snapshots) {
+            self.stop_links();
+        }
         // A queue's ID is the index of its declaration. A shard may have queues whose declarations this node never received, and a new
         // queue with such an ID would inherit their messages. Each barrier uses up one index.
         let last_declaration = self.last_declaration_in_shards().await;
+        if last_declaration > last_definition {
+            tracing::error!(
+                "this node's metadata is older than its shards. Review the policies, and import the saved messages that `problems` lists"
+            );
+        }
         while self.wait_for_metadata().await.is_err() || self.directory.metadata_applied() < last_declaration {}
         self.membership().end_recovery(neighbours)?;
+        snapshots.remove(STOP_LINKS)?;
         tracing::warn!(removed = removed.join(", "), "recovery is complete: this node is the only cluster member");
         crate::audit::Actor::internal().record("cluster.recover", "", "").with("removed", removed).succeeded();
         Ok(())
@@ -381,6 +413,21 @@ impl Node {
             let op = AdminOp::SetParameter { component: RESTORE.into(), name: name.into(), value };
             let change = Change { vhost: "".into(), op: op.into() };
             self.metadata().send(MetadataInput::Change { change, reply_to: None });
+        }
+    }
+
+    /// Marks all shovels and federation upstreams as stopped.
+    fn stop_links(&self) {
+        let parameters = self.directory.parameters();
+        for component in [SHOVEL, UPSTREAM] {
+            for (vhost, name, value) in parameters.of_component(component) {
+                let Value::Object(mut fields) = value.clone() else { continue };
+                fields.insert(STOPPED.to_owned(), true.into());
+                let value = Value::Object(fields).to_string().into();
+                let op = AdminOp::SetParameter { component: component.into(), name: name.into(), value };
+                let change = Change { vhost: vhost.into(), op: op.into() };
+                self.metadata().send(MetadataInput::Change { change, reply_to: None });
+            }
         }
     }
 

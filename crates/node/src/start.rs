@@ -200,7 +200,7 @@ impl Node {
             state,
         );
         let declared_streams = if accept_damage {
-            metadata.pass_over_damage()?;
+            metadata.pass_over_damage(self.membership().formation().is_recovering())?;
             metadata.declared_streams()?
         } else {
             Vec::new()
@@ -272,7 +272,7 @@ impl Node {
         while let Err(error) = self.wait_for_metadata().await {
             match groups.slow_disks() {
                 slow if slow.is_empty() => {
-                    tracing::warn!(%error, "still waiting for a majority of the cluster's nodes")
+                    tracing::warn!(%error, "still waiting for a majority of the metadata voters")
                 }
                 slow => {
                     tracing::warn!(%error, nodes = slow.join(", "), "still waiting for nodes with slow disks")
@@ -286,6 +286,9 @@ impl Node {
         }
         lost.into_iter().for_each(|(queue, messages)| self.directory.report_lost(queue, messages));
         self.exchange_states.fetch(self.peers()).await;
+        if self.membership().formation().is_recovering() {
+            shards::save_messages_at_risk(&self.shards, self.settings.accept_damage).await;
+        }
         self.shards.metadata_known();
         groups.set_starting(false);
         if self.membership().formation().is_recovering() {

@@ -23,6 +23,8 @@ pub struct ClusterSettings {
     pub uses_discovery: bool,
     /// The peer that founds the cluster. With `None`, a majority founds it together.
     pub founder: Option<String>,
+    /// How long new nodes wait for a connection from an existing cluster before they form one, in milliseconds.
+    pub formation_delay_ms: u64,
     /// A file with the secret that all nodes know.
     pub secret_file: PathBuf,
     /// The certificates for inter-node TLS.
@@ -48,6 +50,7 @@ impl ClusterSettings {
             peers: Vec::new(),
             uses_discovery: false,
             founder: None,
+            formation_delay_ms: 0,
             secret_file: PathBuf::new(),
             tls: None,
             lost_after_ms: 60_000,

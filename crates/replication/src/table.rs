@@ -28,16 +28,28 @@ pub struct ShardLoad {
     /// Queues that this node has assigned to the shard and that do not exist yet.
     declaring: AtomicU64,
     messages: AtomicU64,
+    /// When it was last seen without a leader, in milliseconds since this node's start.
+    outage_end_ms: AtomicU64,
 }
 
 impl ShardLoad {
+    /// Records that the shard has no leader now.
+    pub(crate) fn record_outage(&self, now: Duration) {
+        self.outage_end_ms.store(u64::try_from(now.as_millis()).unwrap_or(u64::MAX), Relaxed);
+    }
+
+    /// For how long the shard has had a leader.
+    pub fn available_for(&self, now: Duration) -> Duration {
+        now.saturating_sub(Duration::from_millis(self.outage_end_ms.load(Relaxed)))
+    }
+
     /// Sets the number of queues.
     pub fn set_queues(&self, count: usize) {
         let (count, before) = (count as u64, self.queues());
         if count != before {
             self.queues.store(count, Relaxed);
             let created = count.saturating_sub(before);
-            let _ = self.declaring.fetch_update(Relaxed, Relaxed, |declaring| Some(declaring.saturating_sub(created)));
+            let _ = self.declaring.try_update(Relaxed, Relaxed, |declaring| Some(declaring.saturating_sub(created)));
         }
     }
 

@@ -102,7 +102,7 @@ pub(crate) async fn load(broker: &Arc<Broker>, config: &Config) -> anyhow::Resul
     for source in &sources {
         let (file, document) = (source.name(), source.read().await?);
         hash.add(&document);
-        let imported = broker.admin().import_definitions(document.as_bytes()).await;
+        let imported = broker.admin().import_definitions_at_startup(document.as_bytes()).await;
         let report = imported.with_context(|| format!("load_definitions: {file}"))?;
         for problem in &report.problems {
             tracing::error!(%file, "definition not imported: {problem}");
@@ -130,7 +130,7 @@ impl Hash {
     }
 
     fn finish(self) -> Value {
-        format!("{:x}", self.0.finalize()).into()
+        self.0.finalize().iter().map(|byte| format!("{byte:02x}")).collect::<String>().into()
     }
 }
 

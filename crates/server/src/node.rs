@@ -114,6 +114,7 @@ pub(crate) async fn run(
         joined = reset_guard::join_or_refuse(config, &settings) => joined?,
         () = shutdown.requested() => return Ok(()),
     }
+    crate::recover::check_static_shovels(&settings, || broker::recovery::stops_links(&settings))?;
     tokio::select! {
         checked = broker::recovery::check_majority_is_lost(&settings) => checked.context("the node cannot start")?,
         () = shutdown.requested() => return Ok(()),
@@ -278,7 +279,7 @@ pub(crate) async fn leave_cluster(
             return "this node has not completed its join, and has no data of the cluster. Use force_reset".to_owned();
         }
         format!(
-            "a majority of the cluster's nodes is not reachable. Start the other nodes ({}). If they are permanently lost, \
+            "a majority of the metadata voters is not reachable. Start the other nodes ({}). If they are permanently lost, \
              `warrenmq recover` keeps this node's data in service.",
             broker.admin().other_members().join(", ")
         )

@@ -181,6 +181,7 @@ fn cluster(config: &Config) -> anyhow::Result<Option<ClusterSettings>> {
         secret_file,
         tls,
         lost_after_ms: cluster.lost_after_ms,
+        formation_delay_ms: cluster.formation_delay_ms,
         full_restart_timeout_ms: cluster.full_restart_timeout_ms,
         election_timeout_ms: cluster.election_timeout_ms,
         is_standby: cluster.is_standby,

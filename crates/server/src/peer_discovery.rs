@@ -230,6 +230,7 @@ async fn join_any(peers: &[Peer], settings: &Settings) -> anyhow::Result<bool> {
                 error @ (JoinError::Secret { .. }
                 | JoinError::NoStandbys { .. }
                 | JoinError::NameInUse { .. }
+                | JoinError::Full { .. }
                 | JoinError::Start(_)),
             ) => {
                 return Err(error.into());

@@ -71,6 +71,17 @@ impl Phase {
             Self::Waiting(_, Need::Members(count)) => {
                 Some(format!("a majority of its expected cluster size: {count} nodes must join"))
             }
+            Self::Waiting(broker, Need::Majority | Need::LaterPods)
+                if broker.node().membership().formation().is_recovering() =>
+            {
+                Some(match broker.node().shards().recovery_save_error() {
+                    None => "its recovery to complete".to_owned(),
+                    Some(error) => format!(
+                        "its recovery, which cannot save the messages that it would remove: {error}. Free disk space or repair the disk. \
+                         To continue without saving them, restart the node with --accept-damage"
+                    ),
+                })
+            }
             Self::Waiting(broker, Need::Majority | Need::LaterPods) => {
                 let nodes = broker.admin().expected_nodes();
                 let away = nodes.iter().filter(|node| node["running"] == false);

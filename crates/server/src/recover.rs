@@ -20,15 +20,18 @@ use crate::{erlang_cookie, node_settings, supervisor};
 const MAX_ANSWER_BYTES: u64 = 64;
 
 const CONSEQUENCES: &str = "\
-Recovery keeps all data of this node and removes all other members.
+Recovery continues with the data of this node and removes all other members.
  * Messages and definitions that only the other nodes stored are missing, even if they were confirmed.
    This affects the last moments before the failure, and any time during which this node was down or lagging.
+ * A queue that was declared in that time is missing, and a superseded limit or TTL applies again. The node saves
+   the affected messages in files, which `problems` lists. Review the policies right after the start.
  * Messages that were acknowledged or deleted in that time are delivered again.
  * Non-durable queues are deleted.
- * Shovels and federation links run on this node, and take messages from other brokers.
-   For a drill, block its access to those brokers first.
- * The other members cannot rejoin with their current data.
-";
+ * The other members cannot rejoin with their current data.";
+const LINKS_RUN: &str = " * Shovels and federation links run on this node, and take messages from other brokers. \
+    For a drill, pass --stop-links.";
+const LINKS_STOP: &str =
+    " * Shovels and federation links stay stopped until you run restart_shovel or restart_federation_link.";
 
 /// The node to recover.
 #[derive(Debug, Args)]
@@ -54,6 +57,9 @@ pub(crate) struct RecoverArgs {
     /// Recover although this node's clock was ahead of the cluster's time; if it still is, messages expire early
     #[arg(long)]
     accept_clock: bool,
+    /// Keep shovels and federation links stopped, so that they take no messages from other brokers; use it for a drill
+    #[arg(long)]
+    stop_links: bool,
     /// Do not ask for confirmation
     #[arg(long, short)]
     yes: bool,
@@ -65,6 +71,7 @@ pub(crate) struct RecoverArgs {
 /// The node is running or has no data, the cluster needs no recovery, or the operator did not confirm.
 pub(crate) fn run(args: &RecoverArgs) -> anyhow::Result<()> {
     let (settings, addresses) = load_settings(args)?;
+    check_static_shovels(&settings, || args.stop_links)?;
     let mut out = std::io::stdout();
     writeln!(out, "Data directory: {}\n", settings.data_dir.display())?;
     if broker::is_repairing(&settings.data_dir) {
@@ -92,7 +99,7 @@ pub(crate) fn run(args: &RecoverArgs) -> anyhow::Result<()> {
         );
         writeln!(out, "Warning: {finding}.\n")?;
     }
-    writeln!(out, "{CONSEQUENCES}")?;
+    writeln!(out, "{CONSEQUENCES}\n{}\n", if args.stop_links { LINKS_STOP } else { LINKS_RUN })?;
     if args.dry_run {
         return Ok(writeln!(out, "Dry run: nothing was changed.")?);
     }
@@ -108,12 +115,25 @@ pub(crate) fn run(args: &RecoverArgs) -> anyhow::Result<()> {
         // The other members may have returned while the prompt was open.
         examine(args, &settings, addresses, &mut std::io::sink())?;
     }
-    recovery::begin(&settings).context("cannot mark the node for recovery")?;
+    recovery::begin(&settings, args.stop_links).context("cannot mark the node for recovery")?;
     supervisor::remove_marker(&settings.data_dir);
     Ok(writeln!(
         out,
         "Start this node to complete the recovery, and verify its data with `warrenmq ctl scrub`. Then start the replacement nodes with empty data directories."
     )?)
+}
+
+/// Refuses a recovery with `--stop-links` if the configuration has shovels. The start repeats this check, because the command may not have
+/// read the node's configuration.
+///
+/// # Errors
+/// Those shovels would run.
+pub(crate) fn check_static_shovels(settings: &Settings, stops_links: impl FnOnce() -> bool) -> anyhow::Result<()> {
+    ensure!(
+        !settings.runs_shovels || settings.shovels.is_empty() || !stops_links(),
+        "`recover --stop-links` cannot stop the shovels of the configuration file. Remove them from that file first"
+    );
+    Ok(())
 }
 
 /// Writes the report on this copy and its peers.
@@ -200,7 +220,7 @@ fn load_settings(args: &RecoverArgs) -> anyhow::Result<(Settings, Vec<String>)> 
     );
     check_user(dir)?;
     erlang_cookie::keep_member_secret(&mut environment, dir);
-    let own_secret = || Some(dir.join("cookie")).filter(|_| broker::has_grown(dir));
+    let own_secret = || broker::has_grown(dir).then(|| dir.join("cookie"));
     let secret = config.cluster.secret_file.take();
     config.cluster.secret_file =
         secret.or_else(|| erlang_cookie::good_secret_file(&environment, dir)).or_else(own_secret);

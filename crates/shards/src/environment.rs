@@ -92,7 +92,9 @@ impl SettingsSource for NodeEnvironment<'_> {
         if self.is_draining(None) {
             return 0;
         }
-        u64::try_from(self.context.peers().available_for().as_millis()).unwrap_or(u64::MAX)
+        let (peers, table) = (self.context.peers(), self.context.table());
+        let of_shard = table.shard_id(self.slot).map_or(Duration::MAX, |id| table.load(id).available_for(peers.now()));
+        u64::try_from(peers.available_for().min(of_shard).as_millis()).unwrap_or(u64::MAX)
     }
 
     fn current_as_of(&self, check: &mut LeaseCheck<u64>, turn: u64) -> Option<u64> {

@@ -33,6 +33,7 @@ mod replica;
 pub mod replica_snapshot;
 mod replica_state;
 mod routing_keys;
+mod saved_at_recovery;
 mod saved_replica;
 mod settings_gate;
 mod shards;
@@ -50,7 +51,7 @@ pub use context::outages::Outages;
 pub use context::outdated_replicas::watch_replica_lag;
 pub use context::places::Place;
 pub use context::{PendingDeadLetter, ShardContext, ShardSettings};
-pub use fetch::streams::protocol::{FetchedChunks, StreamLookup};
+pub use fetch::streams::protocol::{FetchedChunks, StreamLookup, StreamRead};
 pub use fetch::streams::{
     await_stream_offset, fetch_stream_chunks, look_up_in_stream, status_of_stream, stream_statuses,
 };
@@ -60,6 +61,7 @@ pub use keeper::LogKeeper;
 pub use lease_check::LeaseCheck;
 pub use publish_name::{PUBLISH_NUMBER_BITS, REASON_UNKNOWN};
 pub use routing_keys::{sender_selected, split_envelope, without_bcc};
+pub use saved_at_recovery::save_messages_at_risk;
 pub use saved_replica::save_replica;
 pub use shards::{Shards, add_shards, close_replica, open_replica, start_memory_shards, start_replica};
 pub use staging::routes::{Route, RouteCache, Versions};

@@ -39,6 +39,8 @@ pub struct Shards {
     closing: Mutex<BTreeSet<ShardId>>,
     /// Held during [`crate::save_replica`]. Concurrent saves would compete for memory and disk space.
     pub(crate) replica_save: tokio::sync::Mutex<()>,
+    /// The error that keeps [`crate::save_messages_at_risk`] waiting.
+    pub(crate) recovery_save_error: Mutex<Option<String>>,
 }
 
 impl fmt::Debug for Shards {
@@ -57,6 +59,11 @@ impl Deref for Shards {
 }
 
 impl Shards {
+    /// The error that keeps [`crate::save_messages_at_risk`] waiting.
+    pub fn recovery_save_error(&self) -> Option<String> {
+        self.recovery_save_error.lock().clone()
+    }
+
     /// Creates the shards without starting their tasks.
     pub fn new(
         settings: ShardSettings,
@@ -74,6 +81,7 @@ impl Shards {
             durable_tasks,
             closing: Mutex::default(),
             replica_save: tokio::sync::Mutex::default(),
+            recovery_save_error: Mutex::default(),
         }
     }
 

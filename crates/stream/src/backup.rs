@@ -4,6 +4,7 @@ use std::io;
 use std::ops::{ControlFlow, Range};
 
 use bytes::Bytes;
+use storage::StorageError;
 
 use crate::chunk::{ChunkBuilder, HEADER_BYTES, Header};
 use crate::segment::{self, Scanner, Segment};
@@ -50,7 +51,7 @@ impl StreamCopy {
     }
 
     /// Visits the intact chunks, starting with the one that contains the offset `from`. As consumers do, it skips corrupt and missing
-    /// chunks, and requests their repair.
+    /// chunks, and requests their repair. Returns the read error of each segment in which it may have skipped an intact chunk.
     ///
     /// # Errors
     /// A segment is temporarily unreadable.
@@ -58,9 +59,10 @@ impl StreamCopy {
         &self,
         from: u64,
         mut visit: impl FnMut(StoredChunk<'_>) -> ControlFlow<()>,
-    ) -> io::Result<()> {
+    ) -> io::Result<Vec<StorageError>> {
+        let mut read_errors = Vec::new();
         if from >= self.next_offset {
-            return Ok(());
+            return Ok(read_errors);
         }
         let files = &self.stream.files;
         let request_repair = |offset| _ = self.stream.repairs.report(self.stream.id, offset);
@@ -78,6 +80,8 @@ impl StreamCopy {
             };
             let mut position = segment::find_offset(files, segment, &file, next)?.position;
             let mut scanner = Scanner::new(&file, segment.bytes);
+            // The end of the visited chunks, up to the first gap.
+            let mut complete_to = next;
             while position < segment.bytes && next < end {
                 let Some((header, bytes)) = scanner.chunk(position)?.filter(|(header, _)| header.next_offset() > next)
                 else {
@@ -90,12 +94,18 @@ impl StreamCopy {
                 if !header.matches(bytes) {
                     request_repair(next);
                 } else if visit(StoredChunk { header, bytes }).is_break() {
-                    return Ok(());
+                    return Ok(read_errors);
+                } else if header.first_offset <= complete_to {
+                    complete_to = header.next_offset();
                 }
                 (position, next) = (position + header.chunk_bytes(), header.next_offset());
             }
+            if let Some(error) = file.bad_block().filter(|_| complete_to < end.min(self.next_offset)) {
+                request_repair(complete_to);
+                read_errors.push(error);
+            }
         }
-        Ok(())
+        Ok(read_errors)
     }
 }
 

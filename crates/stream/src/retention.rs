@@ -43,13 +43,35 @@ impl Stream {
         Ok(deleted)
     }
 
+    /// An offset from which on retention deletes nothing until `time_ms`, if the stream grows by at most `added_bytes`. It is the start of a
+    /// segment, the end of the stream, or 0.
+    ///
+    /// # Errors
+    /// The disk cannot be read.
+    pub fn first_retained_offset(&self, time_ms: u64, added_bytes: u64) -> io::Result<u64> {
+        let (segments, settings, end) = {
+            let view = self.view.lock();
+            (Vec::from(view.segments.clone()), view.settings, view.next_offset)
+        };
+        let (mut bytes, mut first) = (segments.iter().map(|segment| segment.bytes).sum::<u64>() + added_bytes, 0);
+        for (segment, next) in segments.iter().zip(segments.iter().skip(1)) {
+            if self.exceeds_limits(segment, next, bytes, settings, time_ms)? {
+                first = next.first_offset();
+            }
+            bytes -= segment.bytes;
+        }
+        // The added messages can start a segment, which lets retention delete the last one too.
+        let deletes_last = added_bytes > 0 && settings.max_bytes.is_some_and(|max_bytes| bytes > max_bytes);
+        Ok(if deletes_last { end } else { first })
+    }
+
     /// Whether a segment became full since the last call, so that retention is due.
     pub fn take_new_segment(&self) -> bool {
         std::mem::take(&mut self.view.lock().has_new_segment)
     }
 
     fn oldest_beyond_limits(&self, now_ms: u64, end_offset: u64) -> io::Result<Option<Segment>> {
-        let (oldest, next, bytes, Settings { segment_bytes, max_bytes, max_age_ms, .. }) = {
+        let (oldest, next, bytes, settings) = {
             let view = self.view.lock();
             if !view.may_shrink() {
                 return Ok(None);
@@ -62,13 +84,26 @@ impl Stream {
             let bytes: u64 = counted.map(|(segment, _)| segment.bytes).sum();
             (view.segments[0].clone(), view.segments[1].clone(), bytes, view.settings)
         };
+        Ok(self.exceeds_limits(&oldest, &next, bytes, settings, now_ms)?.then_some(oldest))
+    }
+
+    /// Whether retention deletes a segment when it is the oldest of a stream with this many bytes.
+    fn exceeds_limits(
+        &self,
+        oldest: &Segment,
+        next: &Segment,
+        bytes: u64,
+        settings: Settings,
+        now_ms: u64,
+    ) -> io::Result<bool> {
+        let Settings { segment_bytes, max_bytes, max_age_ms, .. } = settings;
         let exceeded_bytes = max_bytes.filter(|max_bytes| bytes > *max_bytes);
         if exceeded_bytes.is_none() && max_age_ms.is_none() {
-            return Ok(None);
+            return Ok(false);
         }
         let last = match oldest.last_chunk {
             Some(last) => last,
-            None => self.look_up_last_chunk(&oldest, &next)?,
+            None => self.look_up_last_chunk(oldest, next)?,
         };
         // A segment that was written before the stream's settings were known can be far larger than they allow. It stays until the
         // later segments hold as much as retention would have kept with segments of the configured size.
@@ -77,7 +112,7 @@ impl Stream {
         let rest_suffices = |max_bytes| bytes.saturating_sub(oldest.bytes).saturating_add(regular_bytes) > max_bytes;
         let is_too_much = exceeded_bytes.is_some_and(|max_bytes| !is_oversized || rest_suffices(max_bytes));
         let is_too_old = max_age_ms.is_some_and(|max_age_ms| last.is_expired(now_ms, max_age_ms));
-        Ok((is_too_much || is_too_old).then_some(oldest))
+        Ok(is_too_much || is_too_old)
     }
 
     /// Reads the last chunk of the oldest segment. If that is corrupt, unreadable or missing, the start of the next segment bounds its age.

@@ -3,9 +3,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use amq_protocol::protocol::confirm;
+use rustix::process::Signal;
 use tempfile::TempDir;
 use warrenmq_tests::clock::FakeClock;
 use warrenmq_tests::cluster::{Cluster, free_address};
@@ -696,6 +697,41 @@ fn an_empty_majority_without_a_node_list_reports_the_node_with_the_data() {
     corrupt.config.get_or_insert_default().push_str("cluster_formation.discovery_retry_limit = 2\n");
     let refusal = Node::try_start(corrupt).err().expect("no node can repair it");
     assert!(refusal.reason().contains("Keep this data directory"), "{}", refusal.reason());
+}
+
+#[test]
+fn the_emptied_founders_of_a_grown_cluster_rejoin_it() {
+    /// Without a delay, connected founders form their cluster well within this time.
+    const WAITS_FOR: Duration = Duration::from_secs(1);
+    let mut cluster = Cluster::start_many(&[String::new(), String::new()], |_| ());
+    for name in ["c", "d", "e"] {
+        let number = cluster.start_single(name);
+        cluster.node(number).ctl_ok(&["join_cluster", cluster.address(0)]);
+        await_complete(cluster.node(0), number + 1);
+    }
+    fill(cluster.node(0), 3);
+    let logs = [0, 1].map(|number| data_dir(&cluster, number).with_extension("log"));
+    let founders = [0, 1].map(|number| {
+        cluster.lose_disk(number);
+        cluster.configure(number, &format!("log.file = {}", logs[number].display()));
+        // A slow machine must not end the delay.
+        cluster.configure(number, "cluster.formation_delay = 600000");
+        cluster.setup(number).clone()
+    });
+    (2..5).for_each(|number| cluster.node(number).signal(Signal::STOP));
+    let founders = founders.map(Starting::begin);
+    eventually("the founders are connected", || {
+        logs.iter().all(|path| fs::read_to_string(path).is_ok_and(|log| log.contains("node up")))
+    });
+    let deadline = Instant::now() + WAITS_FOR;
+    while Instant::now() < deadline {
+        let log = fs::read_to_string(&logs[0]).expect("the log exists");
+        assert!(!log.contains("cluster formed"), "{log}");
+    }
+    (2..5).for_each(|number| cluster.node(number).signal(Signal::CONT));
+    for founder in founders.map(|it| it.end().expect("it starts")) {
+        Wire::open(&founder).has_ready("q", 3);
+    }
 }
 
 #[test]

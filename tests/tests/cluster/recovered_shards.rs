@@ -4,16 +4,19 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use amq_protocol::protocol::{BasicProperties, confirm};
+use rustix::process::Signal;
 use serde_json::{Value, json};
 use stream_protocol::Code;
 use stream_protocol::request::{Call, Request};
 use warrenmq_tests::cluster::Cluster;
+use warrenmq_tests::disk_faults::DiskFaults;
 use warrenmq_tests::http::{Http, WITH_API};
 use warrenmq_tests::methods::{exchange_declare, publish, queue_bind, queue_declare, table, text};
 use warrenmq_tests::node::binary;
 use warrenmq_tests::stream::{StreamClient, WITH_STREAMS};
 use warrenmq_tests::{Node, Wire, With, eventually};
 
+use crate::bad_blocks::locate;
 use crate::catch_up_and_repair as backlog;
 use crate::scaling::{await_placement, join, names, number_of, publish_to_all, shards};
 
@@ -399,4 +402,70 @@ fn the_saved_files_take_at_most_half_of_the_spare_disk_space() {
     await_discard(cluster.node(STANDBY));
     assert!(cluster.node(STANDBY).log().contains("no disk space to save a queue"));
     assert_eq!(saved_files(cluster.node(STANDBY)), Vec::<PathBuf>::new());
+}
+
+#[test]
+fn a_former_replica_waits_for_an_unreadable_queue_message_before_it_is_deleted() {
+    save_with_bad_block("queue", "segments", false);
+}
+
+#[test]
+fn a_former_replica_waits_for_an_unreadable_stream_chunk_before_it_is_deleted() {
+    save_with_bad_block("stream", "streams", false);
+}
+
+#[test]
+fn a_former_replica_saves_its_readable_queue_messages_after_accept_loss() {
+    save_with_bad_block("queue", "segments", true);
+}
+
+#[test]
+fn a_former_replica_saves_its_readable_stream_chunks_after_accept_loss() {
+    save_with_bad_block("stream", "streams", true);
+}
+
+/// Recovers the shard of a queue or stream from an outdated voter. One former replica returns with a bad block in `directory`.
+fn save_with_bad_block(name: &str, directory: &str, is_permanent: bool) {
+    const COUNT: usize = 150;
+    let Some(mut faults) = DiskFaults::new() else { return };
+    let config = format!("{CONFIG}{WITH_API}{}", backlog::CONFIG);
+    let mut cluster = Cluster::start_many(&vec![config; 5], |setup| faults.attach(setup));
+    await_placement(cluster.node(0), "abcde", 3);
+    let arguments = table([("x-queue-type", text(if name == "stream" { "stream" } else { "quorum" }))]);
+    Wire::open(cluster.node(0)).call(queue_declare(name).with(|m| (m.durable, m.arguments) = (true, arguments)));
+    let mut shard = None;
+    eventually("the shard is listed", || {
+        shard = shards(cluster.node(0)).into_iter().find(|shard| shard["queues"] == 1);
+        shard.is_some()
+    });
+    let shard = shard.expect("it is listed");
+    let voters: Vec<usize> = names(&shard["voters"]).into_iter().map(number_of).collect();
+    let observer = (0..5).find(|node| !voters.contains(node)).expect("two nodes have no replica");
+    cluster.stop(voters[2]);
+    backlog::fill(cluster.node(observer), 0..COUNT);
+    backlog::await_compaction(cluster.node(voters[0]));
+    let (path, offset) = locate(&cluster.node(voters[0]).data_dir().join(directory), ".segment", 5);
+    cluster.node(voters[0]).signal(Signal::STOP);
+    cluster.kill(voters[1]);
+    cluster.start_one(voters[2]);
+    let recover = ["recover_shard", &shard["shard"].to_string(), "--accept-loss"].map(str::to_owned);
+    eventually("the shard is recovered", || {
+        cluster.node(observer).ctl(&recover.each_ref().map(String::as_str)).status.success()
+    });
+    faults.add_bad_block(&path, offset);
+    let node = cluster.node(voters[0]);
+    node.signal(Signal::CONT);
+    eventually("the replica waits", || node.log().contains("this replica waits until it can"));
+    assert!(path.exists() && saved_files(node).is_empty());
+    if is_permanent {
+        eventually("the messages are saved", || {
+            node.ctl(&["scrub", "--accept-loss", "--timeout", "2"]);
+            !saved_files(node).is_empty()
+        });
+    } else {
+        faults.clear_bad_blocks();
+        eventually("the messages are saved", || !saved_files(node).is_empty());
+    }
+    let lines = std::fs::read_to_string(&saved_files(node)[0]).expect("the file is readable").lines().count();
+    assert!(if is_permanent { (COUNT / 2..COUNT).contains(&lines) } else { lines == COUNT }, "{lines} messages");
 }

@@ -17,7 +17,7 @@ use crate::stale_decisions::Roles;
 
 /// Publishes confirmed messages to a durable queue.
 #[track_caller]
-fn fill(node: &Node, queue: &str, kind: &str, count: u64) {
+pub(crate) fn fill(node: &Node, queue: &str, kind: &str, count: u64) {
     let mut client = Wire::open(node);
     let arguments = table([("x-queue-type", text(kind))]);
     client.call(queue_declare(queue).with(|m| (m.durable, m.arguments) = (true, arguments)));
@@ -26,7 +26,7 @@ fn fill(node: &Node, queue: &str, kind: &str, count: u64) {
     client.all_confirmed(1..=count);
 }
 
-fn data_dir(cluster: &Cluster, number: usize) -> &Path {
+pub(crate) fn data_dir(cluster: &Cluster, number: usize) -> &Path {
     cluster.setup(number).data_dir.as_deref().expect("each node has its own")
 }
 
@@ -37,7 +37,7 @@ fn await_recorded_address(cluster: &Cluster) {
 }
 
 #[track_caller]
-fn await_logged(cluster: &Cluster, number: usize, text: &str) {
+pub(crate) fn await_logged(cluster: &Cluster, number: usize, text: &str) {
     eventually("the log has the text", || {
         let log =
             std::fs::File::open(data_dir(cluster, number).join("log/00000000000000000001.log")).expect("a log file");
@@ -67,7 +67,7 @@ fn assert_refused((succeeded, output): (bool, String), reason: &str) {
 }
 
 #[track_caller]
-fn assert_recovers(cluster: &Cluster, data_dir: &Path) {
+pub(crate) fn assert_recovers(cluster: &Cluster, data_dir: &Path) {
     let (succeeded, output) = recover(cluster, data_dir, &["--yes"]);
     assert!(succeeded, "{output}");
 }
@@ -107,7 +107,7 @@ fn a_majority_that_returns_during_the_prompt_prevents_the_recovery() {
     command.arg(data_dir(&cluster, 0)).args(secret).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut process = command.spawn().expect("the binary runs");
     let mut report = BufReader::new(process.stdout.take().expect("a pipe")).lines().map_while(Result::ok);
-    assert!(report.any(|line| line.contains("Recovery keeps all data")), "the first check passes");
+    assert!(report.any(|line| line.contains("Recovery continues with")), "the first check passes");
 
     (1..3).for_each(|number| cluster.configure(number, "cluster.full_restart_timeout = 500"));
     cluster.begin_to_start(2);
@@ -376,7 +376,13 @@ fn a_new_queue_has_no_messages_of_a_queue_whose_declaration_the_survivor_has_mis
     // The ID of a stream is higher than those of all later queues.
     fill(cluster.node(survivor), "events", "stream", 1);
     links.block(&[(far, survivor)]);
-    (0..QUEUES).for_each(|number| fill(cluster.node(near), &format!("lost{number}"), "classic", 1));
+    // Concurrent declarations share their syncs, so they end before the election timeout.
+    let (node, numbers) = (cluster.node(near), Vec::from_iter(0..QUEUES));
+    let fill_lost = |number: &usize| fill(node, &format!("lost{number}"), "classic", 1);
+    std::thread::scope(|scope| {
+        numbers[..QUEUES - 1].chunks(8).for_each(|numbers| _ = scope.spawn(|| numbers.iter().for_each(fill_lost)));
+    });
+    fill_lost(&(QUEUES - 1));
     await_logged(&cluster, survivor, &format!("lost{}", QUEUES - 1));
     [survivor, near, far].into_iter().for_each(|number| cluster.kill(number));
 
@@ -385,6 +391,7 @@ fn a_new_queue_has_no_messages_of_a_queue_whose_declaration_the_survivor_has_mis
     if recovered.ctl_ok(&["list_queues", "name"]).lines().any(|name| name == "lost0") {
         return warrenmq_tests::power::skipped("the survivor received the declarations before it was killed");
     }
+    assert!(recovered.log().contains("metadata is older than its shards"), "{}", recovered.log());
     for queue in (0..QUEUES).map(|number| format!("new{number}")) {
         fill(&recovered, &queue, "classic", 1);
         assert_eq!(Wire::open(&recovered).ready(&queue), 1, "{queue}");
@@ -511,8 +518,8 @@ fn a_reset_is_refused_while_a_handover_is_pending() {
     cluster.is_whole();
 }
 
-#[test]
-fn a_recovered_node_does_not_stop_a_majority_that_kept_serving() {
+/// The first node is recovered, and the other two continue as the original cluster. Only that has the queue `orders`.
+fn split_by_recovery() -> Cluster {
     let mut cluster = Cluster::start_with("cluster.full_restart_timeout = 500\n");
     cluster.is_whole();
     (0..3).for_each(|number| cluster.kill(number));
@@ -529,6 +536,21 @@ fn a_recovered_node_does_not_stop_a_majority_that_kept_serving() {
         });
     }
     fill(cluster.node(1), "orders", "quorum", 3);
+    cluster
+}
+
+#[test]
+fn a_new_node_stays_in_the_running_cluster_that_it_has_joined_beside_a_recovered_node() {
+    let mut cluster = split_by_recovery();
+    for (number, name) in [(3, "d"), (4, "e")] {
+        crate::scaling::join(&mut cluster, name, "", 1);
+        Wire::open(cluster.node(number)).has_ready("orders", 3);
+    }
+}
+
+#[test]
+fn a_recovered_node_does_not_stop_a_majority_that_kept_serving() {
+    let mut cluster = split_by_recovery();
     cluster.kill(2);
     let refusals = || cluster.node(0).log().matches("from before the recovery").count();
     let before = refusals();
@@ -794,6 +816,46 @@ fn a_reset_keeps_the_messages_that_a_node_has_received_since_its_recovery() {
     assert!(notice.contains("before-reset-1"), "{notice}");
     Wire::open(&Node::start_as(Setup::on(&data_dir(&cluster, 0).join("before-reset-1")))).has_ready("orders", 7);
     assert!(report.contains("Shovels and federation links"), "{report}");
+}
+
+#[test]
+fn a_recovery_with_stop_links_takes_no_messages_from_another_broker() {
+    let (mut cluster, other) = (Cluster::start(), Node::start());
+    cluster.is_whole();
+    let uri = other.url();
+    let shovel =
+        serde_json::json!({"src-uri": uri, "src-queue": "orders", "dest-uri": "amqp://", "dest-queue": "orders"});
+    fill(&other, "orders", "quorum", 1);
+    fill(cluster.node(0), "orders", "quorum", 1);
+    cluster.node(0).ctl_ok(&["set_parameter", "shovel", "pull", &shovel.to_string()]);
+    cluster.node(0).ctl_ok(&[
+        "set_parameter",
+        "federation-upstream",
+        "up",
+        &serde_json::json!({"uri": uri}).to_string(),
+    ]);
+    let has =
+        |node: &Node, count| node.ctl_ok(&["list_queues", "-s", "name", "messages"]) == format!("orders\t{count}\n");
+    eventually("the shovel moves the first message", || has(&other, 0) && has(cluster.node(0), 2));
+    cluster.is_whole();
+    (0..3).rev().for_each(|number| cluster.stop(number));
+    fill(&other, "orders", "quorum", 5);
+    let (succeeded, report) = recover(&cluster, data_dir(&cluster, 0), &["--yes", "--stop-links"]);
+    assert!(succeeded, "{report}");
+    let file = tempfile::NamedTempFile::new().expect("a temporary file");
+    let parameters = serde_json::json!([
+        {"vhost": "/", "component": "shovel", "name": "pull", "value": shovel},
+        {"component": "federation-upstream", "name": "up", "value": {"uri": uri}},
+    ]);
+    std::fs::write(&file, serde_json::json!({"parameters": parameters}).to_string()).expect("the file is written");
+    cluster.configure(0, &format!("load_definitions = {}", file.path().display()));
+    cluster.start_one(0);
+    let node = cluster.node(0);
+    eventually("the shovel is stopped", || node.ctl_ok(&["shovel_status"]).contains("stopped by its definition"));
+    assert_eq!(node.ctl_ok(&["list_parameters"]).matches(r#""stopped":true"#).count(), 2);
+    assert!(has(&other, 5));
+    node.ctl_ok(&["restart_shovel", "pull"]);
+    eventually("the shovel moves the other messages", || has(&other, 0) && has(node, 7));
 }
 
 #[test]

@@ -1,14 +1,18 @@
 //! A standby that lags behind the voters, which never wait for it.
 
+use std::process::Command;
+use std::time::{Duration, Instant};
+
 use amq_protocol::protocol::confirm;
 use rustix::process::Signal;
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::disk::SmallDisk;
 use warrenmq_tests::http::{Http, WITH_API};
 use warrenmq_tests::methods::{queue_declare, queue_delete, table, text};
+use warrenmq_tests::node::binary;
 use warrenmq_tests::{Wire, With, eventually, eventually_within};
 
-use crate::scaling::{join, publish_to_all};
+use crate::scaling::{FACTOR_3, QUEUES, assert_all_have, await_placement, join, names, publish_to_all, shards, start};
 
 const STANDBY: &str = "cluster.standby = true\n";
 const CATCH_UP_LACKS_SPACE: &str = "catch-up needs disk space";
@@ -129,4 +133,65 @@ fn delete_streams_that_fill_the_standby(full_signs: &[&str]) {
     streams.iter().for_each(|stream| _ = client.call(queue_delete(stream)));
     publish_to_all(cluster.node(0), 12, "second");
     eventually_within(CATCH_UP_TIMEOUT, "the standby has caught up", || has_caught_up(&cluster));
+}
+
+#[test]
+fn a_replaced_disk_is_filled_while_a_member_waits_to_become_a_standby() {
+    let mut cluster = start(4, FACTOR_3);
+    publish_to_all(cluster.node(0), QUEUES, "kept");
+    cluster.node(0).ctl_ok(&["shrink", "d"]);
+    cluster.stop(3);
+    cluster.kill(1);
+    cluster.configure(3, &format!("{STANDBY}cluster.shards = 20\ncluster.replication_factor = 5"));
+    cluster.start_one(3);
+    let problems = || String::from_utf8_lossy(&cluster.node(0).ctl(&["problems"]).stdout).into_owned();
+    eventually("the setting is known", || problems().contains("cluster.standby"));
+    assert!(!cluster.status(0).contains("d: leads 0 durable shards, has all data"));
+    cluster.lose_disk(1);
+    cluster.start_one(1);
+    eventually("d is a standby", || {
+        cluster.node(0).ctl_ok(&["cluster_status"]).contains("Standby: d") && has_caught_up(&cluster)
+    });
+    assert_eq!(await_placement(cluster.node(0), "abc", 3).len(), 12, "the settings of a future standby do not count");
+    cluster.kill(0);
+    assert_all_have(cluster.node(1), QUEUES, &["kept"]);
+}
+
+#[test]
+fn the_pre_stop_hook_of_the_last_pod_does_not_wait_for_a_standby() {
+    let mut cluster = Cluster::start();
+    join(&mut cluster, "d", STANDBY, 0);
+    eventually("the standby has caught up", || has_caught_up(&cluster));
+    cluster.stop(0);
+    cluster.node(1).ctl_ok(&["drain"]);
+    // The mock of `sleep` makes the hook fail as soon as it would wait.
+    let script = include_str!("../../../deploy/helm/warrenmq/files/pre-stop.sh")
+        .replace("rabbitmq-upgrade", "ctl")
+        .replace("rabbitmq-diagnostics", "ctl");
+    let mocks = r#"ctl() { "$BROKER" ctl --data-dir "$DATA" "$@"; }; sleep() { exit 1; }"#;
+    let mut hook = Command::new("sh");
+    hook.args(["-c", &format!("{mocks}\n{script}")]).env("BROKER", binary()).env("DATA", cluster.node(2).data_dir());
+    eventually("the hook ends", || hook.output().expect("sh runs").status.success());
+}
+
+#[test]
+fn a_future_standby_keeps_its_replicas_while_no_running_member_can_take_them() {
+    let mut cluster = start(5, FACTOR_3);
+    publish_to_all(cluster.node(0), QUEUES, "kept");
+    for (number, name) in [(3, "d"), (4, "e")] {
+        cluster.node(0).ctl_ok(&["shrink", name]);
+        cluster.stop(number);
+    }
+    cluster.stop(2);
+    cluster.configure(2, STANDBY);
+    cluster.start_one(2);
+    // The planner acts well within this time.
+    let deadline = Instant::now() + Duration::from_secs(6);
+    while Instant::now() < deadline {
+        assert!(shards(cluster.node(0)).iter().all(|shard| names(&shard["voters"]) == ["a", "b", "c"]));
+    }
+    cluster.start_missing();
+    cluster.node(0).ctl_ok(&["grow", "d", "all"]);
+    await_placement(cluster.node(0), "abd", 3);
+    assert_all_have(cluster.node(0), QUEUES, &["kept"]);
 }

@@ -27,6 +27,7 @@ use warrenmq_tests::{Http, Node, Wire, With, eventually, wire10};
 use crate::catch_up_and_repair::{
     BODY_BYTES, CONFIG, assert_has_all, await_compaction, body, declare, files, fill, metric,
 };
+use crate::scaling;
 
 /// The node from which [`cluster_with_empty_node`] has moved all replicas.
 const EMPTY: usize = 3;
@@ -299,12 +300,23 @@ fn a_stream_consumer_survives_moves_and_the_failure_of_its_source() {
     let [mut at_end, mut behind] = [(); 2].map(|()| subscribe(cluster.node(EMPTY), "s", from(text("first"))));
     receive(&mut at_end, 0..10);
     receive(&mut behind, 0..1);
-    let mut native = StreamClient::open(cluster.node(EMPTY));
-    native.subscribe(0, "s", OffsetSpec::Next, 1, &[]);
+    let [mut native, mut filtered, mut active, mut waiting] = [(); 4].map(|()| StreamClient::open(cluster.node(EMPTY)));
+    native.subscribe(0, "s", OffsetSpec::First, 1, &[]);
+    receive_chunks(&mut native, 0..3);
+    filtered.subscribe(0, "s", OffsetSpec::Next, 100, &[("filter.0", "odd")]);
+    let group = [("single-active-consumer", "true"), ("name", "app")];
+    active.subscribe(0, "s", OffsetSpec::Next, 1, &group);
+    assert_eq!(active.consumer_update(None), (0, true));
+    waiting.subscribe(0, "s", OffsetSpec::Next, 1, &group);
 
     shrink(&cluster);
-    await_metadata_update(&mut native);
     publish_numbers(cluster.node(0), "s", 10..20);
+    receive_chunks(&mut native, 3..15);
+    receive_chunks(&mut filtered, (11..20).step_by(2));
+    receive_chunks(&mut active, 10..12);
+    drop(active);
+    assert_eq!(waiting.consumer_update(Some(OffsetSpec::Offset(12))), (0, true));
+    receive_chunks(&mut waiting, 12..20);
     receive(&mut at_end, 10..20);
     receive(&mut behind, 1..15);
 
@@ -312,6 +324,7 @@ fn a_stream_consumer_survives_moves_and_the_failure_of_its_source() {
     cluster.kill(leader);
     publish_numbers(cluster.node(EMPTY), "s", 20..30);
     receive(&mut at_end, 20..30);
+    receive_chunks(&mut waiting, 20..30);
 
     // Every shard moves to the empty node when another one is shrunk.
     cluster.start_missing();
@@ -322,6 +335,61 @@ fn a_stream_consumer_survives_moves_and_the_failure_of_its_source() {
     publish_numbers(cluster.node(0), "s", 30..40);
     receive(&mut at_end, 30..40);
     receive(&mut behind, 15..40);
+    receive_chunks(&mut waiting, 30..40);
+    receive_chunks(&mut native, 15..40);
+    Wire::open(cluster.node(0)).call(queue_delete("s"));
+    await_metadata_update(&mut native);
+}
+
+/// Expects one chunk for each offset in subscription 0, and grants credit for the next one.
+#[track_caller]
+fn receive_chunks(client: &mut StreamClient, offsets: impl IntoIterator<Item = u64>) {
+    for expected in offsets {
+        assert_eq!(Vec::from_iter(client.chunk().into_iter().map(|(offset, _)| offset)), [expected]);
+        client.credit(0, 1);
+    }
+}
+
+#[test]
+fn a_node_without_a_replica_accepts_subscriptions_while_all_replicas_are_drained() {
+    let cluster = cluster_with_empty_node("");
+    let node = cluster.node(EMPTY);
+    declare_stream(node, "s");
+    publish_numbers(node, "s", 0..3);
+    (0..EMPTY).for_each(|number| _ = cluster.node(number).ctl_ok(&["drain"]));
+    let mut client = StreamClient::open(node);
+    // The node caches the endpoints of its peers for some seconds.
+    eventually("the subscription is accepted", || {
+        client.0.subscribe(0, "s", OffsetSpec::Offset(1), 1, &[]).expect("a response").code == Ok(Code::Ok)
+    });
+    publish_numbers(node, "s", 3..5);
+    receive_chunks(&mut client, 1..5);
+}
+
+#[test]
+fn a_replaced_disk_is_listed_as_a_replica_only_after_its_copy() {
+    let mut cluster = Cluster::start_with(&format!("{WITH_API}{CONFIG}catch_up.max_rate = 1\n"));
+    declare(cluster.node(0));
+    fill(cluster.node(0), 0..100);
+    cluster.is_whole();
+    cluster.lose_disk(2);
+    cluster.start_one(2);
+    let mut filled = Vec::new();
+    eventually("the node has copied the empty shards", || {
+        let empty;
+        (empty, filled) = shards(cluster.node(0)).into_iter().partition(|shard| shard["queues"] == 0);
+        let is_planned = |shard: &Value| has_name(&shard["target"], "c");
+        filled.iter().all(is_planned) && empty.iter().all(|shard| has_name(&shard["voters"], "c"))
+    });
+    assert!(filled.iter().any(|shard| shard["replicas"] == json!(["a", "b"])), "{filled:?}");
+}
+
+#[test]
+fn a_non_voting_node_is_listed_as_a_replica() {
+    let cluster = Cluster::start_many(&vec![WITH_API.to_owned(); 4], |_| ());
+    await_placement(&cluster, |shard| {
+        shard["replicas"] == json!(["a", "b", "c", "d"]) && shard["voters"].as_array().is_some_and(|it| it.len() == 3)
+    });
 }
 
 /// No catch-up completes at the configured rate. The logs are not compacted, because a metadata snapshot would close the clients.
@@ -341,7 +409,7 @@ fn readers_do_not_wait_for_the_catch_up_of_their_node() {
     let mut existing = subscribe(follower, "stream", from(text("first")));
     receive_bodies(&mut existing, 0..2);
     let mut native = StreamClient::open(follower);
-    let response = native.0.subscribe(1, "stream", OffsetSpec::Next, 1, &[]).expect("a response");
+    let response = native.0.subscribe(0, "stream", OffsetSpec::Next, 1, &[]).expect("a response");
     assert_eq!(response.code, Ok(Code::Ok));
     [0, 1].into_iter().for_each(|peer| links.sever(2, peer));
     // The backlog exceeds the leader's entry cache, to which the rate limit does not apply.
@@ -352,7 +420,7 @@ fn readers_do_not_wait_for_the_catch_up_of_their_node() {
     fill(leader, 700..702);
     receive_bodies(&mut new, 700..702);
     receive_bodies(&mut existing, 700..702);
-    await_metadata_update(&mut native);
+    receive_chunks(&mut native, 2..702);
     exits_with(0, transfer("backup", follower, &follower.directory().join("all.wmqbackup"), &[]));
 }
 
@@ -391,6 +459,34 @@ fn stream_consumers_leave_most_of_a_slow_link_to_the_catch_up() {
         delivered.load(Ordering::Relaxed)
     });
     assert!(delivered_bytes < most_bytes, "the consumers fetched {delivered_bytes} bytes");
+}
+
+#[test]
+fn a_restore_spreads_large_queues_over_the_nodes() {
+    const NODES: usize = 6;
+    const LARGE_QUEUES: usize = 12;
+    let (source, cluster) = (Node::start(), start(NODES, "queue_leader_locator = client-local\n"));
+    let mut client = Wire::open(&source);
+    client.call(confirm::Select::default());
+    // A distribution by number would give all large queues to one leader.
+    for number in 0..LARGE_QUEUES * NODES {
+        let queue = format!("q{number:02}");
+        client.call(queue_declare(&queue).with(|m| m.durable = true));
+        client.publish("", &queue, vec![0; if number % NODES == 0 { 100_000 } else { 1 }]);
+        client.all_confirmed(number as u64 + 1..=number as u64 + 1);
+    }
+    let file = source.directory().join("all.wmqbackup");
+    exits_with(0, transfer("backup", &source, &file, &[]));
+    let node = cluster.node(0);
+    scaling::await_placement(node, "abcdef", 3);
+    exits_with(0, transfer("restore", node, &file, &[]));
+    let large_queues = |shard: &Value| shard["bytes"].as_u64().unwrap_or(0) as usize / 100_000;
+    eventually("the sizes are listed", || shards(node).iter().map(large_queues).sum::<usize>() == LARGE_QUEUES);
+    let placed = shards(node);
+    for name in ["a", "b", "c", "d", "e", "f"] {
+        let stored: usize = placed.iter().filter(|it| has_name(&it["replicas"], name)).map(large_queues).sum();
+        assert!(stored <= LARGE_QUEUES * 2 / 3, "{name} stores {stored} large queues: {placed:?}");
+    }
 }
 
 #[test]

@@ -271,6 +271,24 @@ fn data_of_a_recovered_node_opens_without_its_former_cluster() {
     }
 }
 
+/// Node `a` of a three-node cluster after `warrenmq recover --stop-links`, before its next start.
+#[test]
+fn a_pending_recovery_with_stop_links_stops_its_shovel() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    unpack("stop-links", "pending", directory.path());
+    let advanced = tempfile::NamedTempFile::new().expect("a temporary file");
+    let terms = r#"[{rabbitmq_shovel, [{shovels, [{fixed, [{source, [{uris, ["amqp://"]}, {queue, <<"a">>}]},
+        {destination, [{uris, ["amqp://"]}]}]}]}]}]."#;
+    fs::write(&advanced, terms).expect("the file is written");
+    let mut with_static_shovel = Setup::on(directory.path());
+    with_static_shovel.environment.push(("RABBITMQ_ADVANCED_CONFIG_FILE".into(), advanced.path().into()));
+    let refusal = format!("{:?}", Node::try_start(with_static_shovel).err());
+    assert!(refusal.contains("cannot stop the shovels of the configuration file"), "{refusal}");
+    let node = Node::start_as(Setup::on(directory.path()));
+    Wire::open(&node).has_ready("orders", 10);
+    eventually("the shovel is stopped", || node.ctl_ok(&["shovel_status"]).contains("stopped by its definition"));
+}
+
 /// Three nodes in three zones. Twelve keys were published to a hash exchange, and the leadership of `left` was moved to node `c`.
 #[test]
 fn a_chosen_leader_and_the_mapping_of_a_hash_exchange_are_kept() {

@@ -7,7 +7,7 @@ use backup::definitions::MQTT_SESSIONS;
 use metadata::{AdminOp, Applied, Binding, Change, ClusterOp, DeclareQueue, Op, USER_LIMITS, VHOST_LIMITS, VhostInfo};
 use queue::QueueId;
 use serde_json::{Map, Value};
-use shovel::{SHOVEL, check_shovel};
+use shovel::{SHOVEL, STOPPED, check_shovel};
 use topology::auth::{HashAlgorithm, Password, Pattern, Tag};
 use topology::policy::{OPERATOR_POLICY, POLICY};
 use topology::strip_crlf;
@@ -80,16 +80,39 @@ fn starts_a_link(parameter: &Value) -> bool {
     parameter["component"].as_str().is_some_and(|component| component == SHOVEL || component.starts_with("federation-"))
 }
 
+fn parse(document: &[u8]) -> Result<Value, AdminError> {
+    if document.len() > MAX_DEFINITIONS_BYTES {
+        return Err(not_definitions(format_args!("the document exceeds {MAX_DEFINITIONS_BYTES} bytes")));
+    }
+    serde_json::from_slice(&text_input::to_utf8(document)).map_err(not_definitions)
+}
+
 impl Admin {
     /// Imports a document.
     ///
     /// # Errors
     /// It is no document, or the log has stopped. Items that cannot be are in the report.
     pub async fn import_definitions(&mut self, document: &[u8]) -> Result<ImportReport, AdminError> {
-        if document.len() > MAX_DEFINITIONS_BYTES {
-            return Err(not_definitions(format_args!("the document exceeds {MAX_DEFINITIONS_BYTES} bytes")));
+        self.import_sections(parse(document)?, VhostDefaults::All, true).await
+    }
+
+    /// Imports a document of `load_definitions`. A stopped shovel or upstream stays stopped unless the document has that key, because a
+    /// restart must not undo `--stop-links`.
+    ///
+    /// # Errors
+    /// As [`Self::import_definitions`].
+    pub async fn import_definitions_at_startup(&mut self, document: &[u8]) -> Result<ImportReport, AdminError> {
+        let mut document = parse(document)?;
+        let items = document.get_mut("parameters").and_then(Value::as_array_mut).into_iter().flatten();
+        for link in items.filter(|item| starts_a_link(item)) {
+            let vhost = link["vhost"].as_str().unwrap_or(self.node.settings().default_vhost.as_str());
+            let [component, name] = ["component", "name"].map(|key| link[key].as_str().unwrap_or_default());
+            let is_stopped =
+                self.node.directory().parameters().get(vhost, component, name).is_some_and(|it| it[STOPPED] == true);
+            if is_stopped && let Some(fields) = link["value"].as_object_mut() {
+                fields.entry(STOPPED).or_insert(true.into());
+            }
         }
-        let document = serde_json::from_slice(&text_input::to_utf8(document)).map_err(not_definitions)?;
         self.import_sections(document, VhostDefaults::All, true).await
     }
 
@@ -512,9 +535,10 @@ impl Admin {
         topology.check_queue_properties(&request)?;
         drop(topology);
         self.node.shards().check_queue_support(&name, &arguments)?;
+        let planned = self.planned_shard(vhost_name, &name, false).filter(|_| request.durable);
         let declare = DeclareQueue {
             id: QueueId(0),
-            shard: self.node.shard_for_new_queue(&vhost.read(), &request),
+            shard: planned.unwrap_or_else(|| self.node.shard_for_new_queue(&vhost.read(), &request)),
             name: name.as_ref().into(),
             auto_delete: request.auto_delete,
             arguments: arguments.clone(),
@@ -574,7 +598,8 @@ impl Admin {
         let mut steps = Vec::new();
         if kind == ExchangeKind::Delayed && topology.delays_of(&name).is_none() {
             // Without its internal queues, a delayed exchange would route messages immediately.
-            let shard = self.node.membership().shard_for_new_queue(self.node.default_leader_locator());
+            let locate = || self.node.membership().shard_for_new_queue(self.node.default_leader_locator());
+            let shard = self.planned_shard(vhost_name, &name, true).unwrap_or_else(locate);
             let op = Op::DeclareDelays { id: QueueId(0), shard, exchange: name.as_ref().into() };
             steps.push(Step::Change(Change { vhost: vhost_name.into(), op }));
         }

@@ -152,7 +152,7 @@ impl Admin {
         check_work_queues(&self.node, "the management of delayed messages")?;
         let queues = found.read().delays_of(exchange).cloned();
         queues.ok_or_else(|| {
-            AdminError::Invalid(format!("exchange '{exchange}' stores no messages: its type is not x-delayed-message"))
+            AdminError::Invalid(format!("exchange '{exchange}' stores no messages: its type is not x-delayed-message, or it must be declared again after a recovery"))
         })
     }
 }

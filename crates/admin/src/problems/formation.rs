@@ -68,7 +68,7 @@ impl Admin {
                 Severity::Warning,
                 format!("Node {name} is in the node list of {own}, but is not a cluster member"),
                 "That node stores no replica. If it ran before this cluster was formed, it can have messages that the cluster lacks".to_owned(),
-                "Start that node and read its log, or remove it from the list",
+                "Start that node and read its log, or remove it from the list. A list from peer discovery changes at the next restart",
             ));
         }
         let kinds = [
@@ -121,7 +121,35 @@ impl Admin {
                 Some((vhost, name)) => format!("queue '{name}' in virtual host '{vhost}'"),
                 None => "a queue that the cluster does not have".to_owned(),
             };
-            if file.extension().is_some_and(|it| it == shards::discarded::OMITTED_EXTENSION) {
+            let is_omitted = file.extension().is_some_and(|it| it == shards::discarded::OMITTED_EXTENSION);
+            if file.file_name().is_some_and(|name| name.to_string_lossy().contains("-recovery")) {
+                let (verb, record, next_step) = match is_omitted {
+                    true => (
+                        "could not save",
+                        "stands for",
+                        "Restore the queue from a backup if it lacks messages. Then delete the file",
+                    ),
+                    false => (
+                        "has saved",
+                        "has",
+                        "Review the queues, policies and bindings. If none was outdated, delete the file. Otherwise correct them, and \
+                         first import it with `warrenmq restore --from FILE --vhost VHOST --queue QUEUE`",
+                    ),
+                };
+                problems.push(problem(
+                    "discarded_messages",
+                    Severity::Warning,
+                    format!("Node {own} {verb} messages that its definitions remove after a recovery"),
+                    format!(
+                        "{} {record} messages of {origin}. At the recovery, they lacked a queue, or were about to expire, exceed a \
+                         limit or be dead-lettered. The recovered node can have missed a declaration or a policy change",
+                        file.display()
+                    ),
+                    next_step,
+                ));
+                continue;
+            }
+            if is_omitted {
                 problems.push(problem(
                     "discarded_messages",
                     Severity::Warning,
@@ -135,6 +163,14 @@ impl Admin {
                 ));
                 continue;
             }
+            let is_replica = file.file_name().is_some_and(|name| name.to_string_lossy().contains("-replica"));
+            let next_step = if is_replica {
+                "Start all former replicas. Of their files queue-ID-TERM-INDEX-replica.json for this queue, import the one with the \
+                 highest term, and then index: `warrenmq restore --from FILE --vhost VHOST --queue QUEUE`. Then check the queue, and \
+                 delete the files"
+            } else {
+                "If in doubt, import the file with `warrenmq restore --from FILE --vhost VHOST --queue QUEUE`. Then delete it"
+            };
             problems.push(problem(
                 "discarded_messages",
                 Severity::Warning,
@@ -144,7 +180,7 @@ impl Admin {
                      last writes or was restored from an older copy",
                     file.display()
                 ),
-                "If in doubt, import the file with `warrenmq restore --from FILE --vhost VHOST --queue QUEUE`. Then delete it",
+                next_step,
             ));
         }
         problems

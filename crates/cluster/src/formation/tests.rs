@@ -126,7 +126,7 @@ fn nobody_speaks_for_another() {
 fn a_node_that_begins_alone_looks_for_a_cluster_first_and_others_wait_for_it() {
     let listed = |name: &str| {
         let own = Founder { name: name.into(), node: [name.as_bytes()[0]; 16] };
-        Formation::new(own, vec!["a".into()], None).with_full_grace()
+        Formation::new(own, vec!["a".into()], None).with_delay(GRACE)
     };
     let (mut a, mut b) = (listed("a"), listed("b"));
     tell(&a, &mut b);
@@ -140,4 +140,13 @@ fn a_node_that_begins_alone_looks_for_a_cluster_first_and_others_wait_for_it() {
     let own = Founder { name: "b".into(), node: [b'b'; 16] };
     again.heard(Announcement { founder: own, list: [0; 32], standing: Standing::Member([7; 16]) });
     assert_eq!(again.poll(Duration::ZERO), Some(Action::Join([7; 16])));
+}
+
+#[test]
+fn a_complete_list_forms_its_cluster_only_after_the_delay() {
+    let delay = GRACE * 2;
+    let mut a = node("a").with_delay(delay);
+    ["b", "c"].into_iter().for_each(|name| tell(&node(name), &mut a));
+    assert_eq!((a.poll(Duration::ZERO), a.poll(GRACE)), (None, None));
+    assert_eq!(agree(&mut a, delay).founders.len(), 3);
 }

@@ -212,6 +212,14 @@ impl Session {
         delayed.map(Will::bytes).filter(|bytes| *bytes > SMALL_WILL_BYTES).unwrap_or(0)
     }
 
+    /// Whether the session expires within `period_ms`, if its connection ends now.
+    #[must_use]
+    pub fn expires_within(&self, now_ms: u64, period_ms: u64) -> bool {
+        let start_ms = if self.owner.is_some() { now_ms } else { self.disconnected_at_ms };
+        let expires_at_ms = start_ms.saturating_add(u64::from(self.expiry_secs) * 1000);
+        self.expiry_secs != NEVER_EXPIRES && expires_at_ms <= now_ms.saturating_add(period_ms)
+    }
+
     fn is_expired(&self, now_ms: u64) -> bool {
         let expires_at_ms = self.disconnected_at_ms.saturating_add(u64::from(self.expiry_secs) * 1000);
         self.owner.is_none() && self.expiry_secs != NEVER_EXPIRES && expires_at_ms <= now_ms
@@ -295,6 +303,14 @@ impl MqttState {
     #[must_use]
     pub fn reserved_will_bytes(&self) -> u64 {
         self.reserved_will_bytes
+    }
+
+    /// The sessions that keep a queue: the one that owns it, or those that have its shared subscription.
+    #[must_use]
+    pub fn sessions_of_queue(&self, name: &str) -> Vec<&Session> {
+        let filter = name.strip_prefix(QUEUE_PREFIX).and_then(|name| name.strip_suffix("-shared"));
+        let members = filter.and_then(|filter| self.shared_members.get(filter)).into_iter().flatten().map(|id| &**id);
+        members.chain(client_of_queue(name)).filter_map(|client_id| self.session(client_id)).collect()
     }
 
     /// Whether a session has this shared subscription.

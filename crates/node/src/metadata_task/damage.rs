@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use cluster::{FIRST_INDEX, PROPOSED_TAG};
 use durable::{METADATA, Orphan, for_each_entry, orphans};
-use metadata::{Change, LostEntries, Op, PLACE_BITS, declaration_of, index_of, record_for};
+use metadata::{Change, LostEntries, Op, PLACE_BITS, RECOVERED_VHOST, declaration_of, index_of, record_for};
 use queue::QueueId;
 use shards::replica_snapshot;
 use storage::{Index, StorageError};
@@ -25,11 +25,11 @@ impl ReplicatedMetadata {
     }
 
     /// Goes on without what is lost. Queues with messages come back without a record: under the name by which messages were published to them, if there
-    /// is one.
+    /// is one. A node that `is_recovering` can have missed the virtual host of a queue that follows its log.
     ///
     /// # Errors
     /// The disk.
-    pub(crate) fn pass_over_damage(&mut self) -> Result<(), StorageError> {
+    pub(crate) fn pass_over_damage(&mut self, is_recovering: bool) -> Result<(), StorageError> {
         let shards = Arc::clone(&self.shards);
         let store = shards.store();
         // If the whole log is lost, streams still have their own files.
@@ -77,6 +77,10 @@ impl ReplicatedMetadata {
         orphans.extend(self.detach_delays_without_exchange(later).into_iter().map(|orphan| (orphan.id, orphan)));
         // New queues get other identities.
         let last = orphans.keys().map(|queue| Index(index_of(*queue))).fold(lost.behind, Index::max);
+        if is_recovering && last > lost.behind {
+            // With a second virtual host, the queues go to this one, in which no user has permissions.
+            shards.directory().put_vhost(RECOVERED_VHOST, None);
+        }
         self.adopt(&mut orphans, last);
         self.has_gaps = false;
         self.state.applied = last;

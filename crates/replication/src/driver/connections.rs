@@ -16,9 +16,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::Driver;
 use super::peek::peek;
 use super::receiver::SharedReceiver;
+use super::{Driver, connect_retry};
 use crate::former_cluster::FormerCluster;
 use crate::transport::{
     CloseOnDrop, Credentials, HANDSHAKE_TIMEOUT, Link, LinkError, Listeners, Reader, Side, Writer, handshake,
@@ -137,7 +137,8 @@ impl Driver {
             // A provisional node also refuses a claim from before the end of a recovery.
             let was_recovering = self.membership.formation().is_recovering();
             if !is_connected {
-                match timeout(self.peers.timeouts().scale(HANDSHAKE_TIMEOUT), credentials.connect(&address)).await {
+                let connect = connect_retry::first_result(|| credentials.connect(&address));
+                match timeout(self.peers.timeouts().scale(HANDSHAKE_TIMEOUT), connect).await {
                     Ok(Ok(socket)) => {
                         is_logged = false;
                         let peer = socket.peer_addr();

@@ -1,5 +1,6 @@
 //! Passes timer ticks, link changes and received messages to the parts that handle them.
 
+mod connect_retry;
 mod connections;
 mod foreign_callers;
 mod peek;
@@ -91,6 +92,8 @@ impl Driver {
     pub async fn run_timer(self: Arc<Self>) {
         let Self { peers, groups, membership, .. } = &*self;
         let mut status_sent_at = Duration::ZERO;
+        // All shards are checked once per status, and those without a leader at every tick.
+        let mut leaderless = Vec::new();
         loop {
             peers.record_tick();
             if peers.now() >= status_sent_at + STATUS_INTERVAL {
@@ -99,6 +102,7 @@ impl Driver {
                 membership.update_lost_voters();
                 membership.poll_move_guard();
                 self.time.update_time();
+                leaderless = groups.table().shard_ids().collect();
             }
             if groups.tick(MAX_TIMER_SLEEP).await {
                 membership.poll_restart_guard();
@@ -107,6 +111,8 @@ impl Driver {
                 if is_cut_off || groups.is_draining(peers.me()) || groups.is_leaderless(durable::METADATA) {
                     peers.record_outage();
                 }
+                leaderless.retain(|&shard| groups.leader(shard).is_none());
+                leaderless.iter().for_each(|&shard| groups.table().load(shard).record_outage(peers.now()));
                 peers.expire_dead_nodes(is_cut_off, |member| {
                     groups.table().broadcast(|| ShardInput::Leader(LeaderInput::ForwarderLost(member)));
                     groups.metadata().send(MetadataInput::IncarnationEnded);

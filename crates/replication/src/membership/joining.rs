@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use cluster::MemberId;
 use cluster::formation::{Agreement, Announcement, Founder, Id, Standing};
 use cluster::link::{Established, HandshakeError, Inbox, Local, Role};
 use cluster::wire::PeerMessage;
+use cluster::{MAX_MEMBERS, MemberId};
 use durable::{erase, open_snapshots, stored_node_id};
 use inboxes::FeatureLevel;
 use storage::StorageError;
@@ -76,6 +76,15 @@ pub enum JoinError {
         /// The address of that member.
         address: String,
     },
+    /// The cluster would never admit this node.
+    #[error(
+        "the cluster at {address} already has the maximum of {MAX_MEMBERS} nodes, including standbys. Remove a node first, also from \
+         the node lists of the others"
+    )]
+    Full {
+        /// The address of the other node.
+        address: String,
+    },
     /// That node waits for this one to admit it, so this node has the only copy of their cluster.
     #[error("the node at {address} has joined this node. Start this node with start_app instead")]
     OwnCluster {
@@ -116,12 +125,27 @@ pub async fn check_join(own: &ClusterSettings, address: &str) -> Result<(), Join
     find_cluster(own, address, CLOSED_PORT_TIMEOUT).await.map(drop)
 }
 
-/// Whether the node at `address` answers with a current list of members that lacks this node.
+/// Whether the node at `address` no longer lists this node as a member, and a node with current metadata confirms that.
 pub async fn is_removed_according_to(own: &ClusterSettings, address: &str) -> bool {
-    let (Ok(credentials), Ok(local)) = (Credentials::load(own), temporary_identity(own)) else { return false };
+    let Some(first) = introduction_without(own, address).await else { return false };
+    if !first.may_be_outdated {
+        return true;
+    }
+    // In an idle cluster, only the metadata leader holds a lease. The first contact is the node that has answered.
+    for (_, address) in first.contacts.iter().skip(1).filter(|(_, address)| !address.is_empty()) {
+        let other = introduction_without(own, address).await;
+        if other.is_some_and(|other| other.cluster == first.cluster && !other.may_be_outdated) {
+            return true;
+        }
+    }
+    false
+}
+
+/// The introduction of the node at `address`, if that node has data and does not list this one as a member.
+async fn introduction_without(own: &ClusterSettings, address: &str) -> Option<Introduction> {
+    let (credentials, local) = (Credentials::load(own).ok()?, temporary_identity(own).ok()?);
     let response = timeout(PEER_TIMEOUT, request_introduction(local, &credentials, address, &mut false)).await;
-    let Ok(Ok(Some(other))) = response else { return false };
-    other.has_data && !other.may_be_outdated && membership(&other.contacts, &own.name) != Some(true)
+    response.ok()?.ok()?.filter(|other| other.has_data && membership(&other.contacts, &own.name) != Some(true))
 }
 
 async fn find_cluster(
@@ -165,6 +189,9 @@ async fn find_cluster(
         }
         Err(error) => return Err(JoinError::Unreachable { address, reason: error.to_string() }),
     };
+    if !has_room_for(&contacts, &own.name) {
+        return Err(JoinError::Full { address });
+    }
     if let Some((_, first)) = contacts.first_mut() {
         // The announced address may not resolve here, but the operator's address does.
         *first = address.as_str().into();
@@ -180,6 +207,11 @@ async fn find_cluster(
         }
     }
     Ok((cluster, contacts))
+}
+
+/// Whether the nodes of an introduction leave room for this node. A node that replaces a member of the same name needs none.
+fn has_room_for(contacts: &Contacts, own: &str) -> bool {
+    contacts.iter().filter(|(name, _)| !is_name_of(name, own)).count() < MAX_MEMBERS
 }
 
 /// `None` if an introduction does not list this node. Otherwise, whether it lists it as a member and not only as a configured peer.
@@ -297,6 +329,18 @@ pub async fn running_nodes(
     }
 }
 
+/// Whether a node of `cluster` at one of these addresses holds a metadata lease, which shows that the cluster has a majority.
+pub(super) async fn has_lease_holder(own: &ClusterSettings, cluster: Id, addresses: Vec<String>) -> bool {
+    let (Ok(credentials), Ok(local)) = (Credentials::load(own), temporary_identity(own)) else { return false };
+    let mut probes = tokio::task::JoinSet::new();
+    for address in addresses {
+        probes.spawn(timeout(PEER_TIMEOUT, probe(credentials.clone(), local.clone(), address, cluster)));
+    }
+    let holds_lease =
+        |(node, introduction): &(RunningNode, Introduction)| node.has_data && !introduction.may_be_outdated;
+    probes.join_all().await.into_iter().flatten().flatten().flatten().any(|answer| holds_lease(&answer))
+}
+
 /// The node at `address` with its introduction, if it belongs to `cluster`.
 async fn probe(
     credentials: Credentials,
@@ -407,5 +451,18 @@ pub(crate) async fn read_introduction(
             0 => return Err(std::io::Error::other("the peer closed the connection").into()),
             count => inbox.input(&buffer[..count]),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_cluster_has_room_only_for_a_replacement() {
+        let nodes = |count| (0..count).map(|number| (format!("n{number}").into(), "host:25672".into())).collect();
+        assert!(has_room_for(&nodes(MAX_MEMBERS - 1), "new"));
+        assert!(!has_room_for(&nodes(MAX_MEMBERS), "new"));
+        assert!(has_room_for(&nodes(MAX_MEMBERS), "n7"));
     }
 }

@@ -8,6 +8,7 @@ mod move_guard;
 mod outlived_recovery;
 mod placement;
 pub(crate) mod quorum_check;
+mod recovered_cluster;
 mod restart_guard;
 mod run_histories;
 mod shard_map;
@@ -33,6 +34,7 @@ pub use self::log_comparison::LogEnds;
 use self::move_guard::MoveGuard;
 use self::outlived_recovery::OutlivedRecovery;
 pub use self::placement::ClusterNode;
+use self::recovered_cluster::RecoveredCluster;
 use self::restart_guard::RestartGuard;
 pub use self::shard_map::ShardMap;
 use self::stored_formation::{Contacts, StoredFormation};
@@ -126,8 +128,7 @@ pub struct Membership {
     /// That subscriber has received a cluster, and stops the broker.
     is_giving_way: AtomicBool,
     outlived_recovery: OutlivedRecovery,
-    /// See [`Self::recovered_cluster`].
-    recovered_cluster: watch::Sender<Option<FormerCluster>>,
+    recovered_cluster: RecoveredCluster,
 }
 
 impl Membership {
@@ -139,7 +140,8 @@ impl Membership {
         let (peers, snapshots) = (Arc::clone(groups.peers()), store.snapshots());
         let formation = StoredFormation::load(peers.settings(), peers.node_id(), snapshots.clone())?;
         // A joining node has not moved. It knows its cluster only by its contacts.
-        let contacts = if groups.has_entries(durable::METADATA) { formation.contacts() } else { Vec::new() };
+        let started_empty = !groups.has_entries(durable::METADATA);
+        let contacts = if started_empty { Vec::new() } else { formation.contacts() };
         let suspended = superseded_addresses(peers.settings(), &contacts);
         Ok(Self {
             formation,
@@ -161,7 +163,7 @@ impl Membership {
             is_unused: AtomicBool::new(false),
             is_giving_way: AtomicBool::new(false),
             outlived_recovery: OutlivedRecovery::load(snapshots.clone()),
-            recovered_cluster: watch::Sender::default(),
+            recovered_cluster: RecoveredCluster::new(started_empty),
         })
     }
 
@@ -419,7 +421,7 @@ impl Membership {
         let Some(recovered) = announced.filter(|cluster| *cluster != self.formation.cluster_id()) else {
             return self.dismiss_self(Dismissal::Removed(name));
         };
-        if self.formation.founders().is_empty() && !self.groups.ids().any(|group| self.groups.has_entries(group)) {
+        if self.recovered_cluster.is_new_node(self) {
             let cluster = FormerCluster {
                 node: name,
                 is_member: true,
@@ -431,7 +433,7 @@ impl Membership {
                 has_met_peers: true,
                 may_be_outdated: false,
             };
-            self.recovered_cluster.send_replace(Some(cluster));
+            self.recovered_cluster.report(cluster);
             return;
         }
         if self.serves_without(from) {
@@ -475,9 +477,7 @@ impl Membership {
     /// Returns if this node is a replacement that was started before a recovery. It must join the recovered cluster under a new member
     /// ID, because the survivor may have admitted its present one, and the recovery has then removed it.
     pub async fn recovered_cluster(&self) -> FormerCluster {
-        let mut found = self.recovered_cluster.subscribe();
-        let found = found.wait_for(Option::is_some).await.ok().and_then(|found| found.clone());
-        found.expect("the sender lives as long as the membership")
+        self.recovered_cluster.wait(self).await
     }
 
     /// Stops contacting a former member whose address has a node of another cluster.

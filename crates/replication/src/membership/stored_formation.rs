@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cluster::formation::{Action, Agreement, Announcement, Formation, Founder, Id, Standing};
+use cluster::formation::{Action, Agreement, Announcement, Formation, Founder, GRACE, Id, Standing};
 use cluster::{ClusterError, Configuration, MemberId};
 use durable::METADATA;
 use parking_lot::Mutex;
@@ -38,8 +38,6 @@ pub struct StoredFormation {
     own: Founder,
     /// The names of the configured founders.
     list: Vec<String>,
-    /// The node searches for an existing cluster before it founds one alone.
-    searches_first: bool,
     snapshots: Snapshots,
     /// A change of cluster is on disk before it appears here.
     state: Mutex<State>,
@@ -153,8 +151,9 @@ impl StoredFormation {
             Some(founder) => vec![founder.clone()],
             None => settings.peers.iter().map(|(name, _)| name.clone()).collect(),
         };
-        let searches_first = settings.founder.is_some() && settings.peers.len() > 1;
-        let formation = |agreement| formation(&own, &list, searches_first, agreement);
+        let formation = |agreement| {
+            State::Forming(Formation::new(own.clone(), list.clone(), agreement).with_delay(formation_delay(settings)))
+        };
         let damaged = || StorageError::damaged("snapshots/cluster", 0, "the cluster membership record is unreadable");
         let state = match snapshots.load(NAME)? {
             None => formation(None),
@@ -170,7 +169,7 @@ impl StoredFormation {
         };
         let (state, may_found_alone) = (Mutex::new(state), AtomicBool::new(false));
         let (agreements, sole_founder) = Default::default();
-        Ok(Self { own, list, searches_first, snapshots, state, agreements, may_found_alone, sole_founder })
+        Ok(Self { own, list, snapshots, state, agreements, may_found_alone, sole_founder })
     }
 
     /// Restores a lost record from its previous generation, or from `log` if the node is the only member. A node that has Raft state
@@ -415,19 +414,25 @@ impl StoredFormation {
                 tracing::info!("found an existing cluster; requesting to join it");
                 *self.state.lock() = State::Member { cluster, founders: Vec::new(), contacts: Vec::new() };
             }
-            Action::StartOver(_) => {
+            Action::StartOver(cluster) => {
                 // The agreed cluster can no longer form, and this node has no data in it.
                 self.snapshots.remove(NAME)?;
-                *self.state.lock() = formation(&self.own, &self.list, self.searches_first, None);
+                // The members do not repeat their announcements, so a new formation would wait forever.
+                return self.act(Action::Join(cluster));
             }
         }
         Ok(())
     }
 }
 
-fn formation(own: &Founder, list: &[String], searches_first: bool, agreement: Option<Agreement>) -> State {
-    let formation = Formation::new(own.clone(), list.to_vec(), agreement);
-    State::Forming(if searches_first { formation.with_full_grace() } else { formation })
+/// A node without peers has listened for its cluster before its start. A sole founder also needs time to contact its peers.
+fn formation_delay(settings: &ClusterSettings) -> Duration {
+    let configured = Duration::from_millis(settings.formation_delay_ms);
+    match settings.founder {
+        _ if settings.peers.len() <= 1 => Duration::ZERO,
+        Some(_) => configured.max(GRACE),
+        None => configured,
+    }
 }
 
 fn founded(agreement: &Agreement) -> State {
@@ -439,6 +444,16 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
+
+    #[test]
+    fn a_node_that_has_agreed_to_another_cluster_joins_the_existing_one() {
+        let snapshots = Snapshots::open(Arc::new(storage::SimFs::new(1)), "snapshots".as_ref(), [7; 16]).unwrap();
+        let load = || StoredFormation::load(&ClusterSettings::alone("a"), [7; 16], snapshots.clone()).unwrap();
+        let formation = load();
+        formation.act(Action::Agree(Agreement::of(vec![formation.own.clone()]))).unwrap();
+        formation.act(Action::StartOver([9; 16])).unwrap();
+        assert_eq!((formation.cluster_id(), load().cluster_id()), ([9; 16], [9; 16]));
+    }
 
     #[test]
     fn a_recovery_record_has_a_stable_format() {

@@ -72,6 +72,9 @@ const MAX_SYNC_DELAY_MS: u64 = 10_000;
 /// How long a leader may be silent, in milliseconds: less is less than a pause of a busy machine, more than a minute helps nobody.
 const ELECTION_MS: std::ops::RangeInclusive<u64> = 200..=60_000;
 
+/// How long new nodes may wait for an existing cluster, in milliseconds: up to an hour.
+const FORMATION_DELAY_MS: std::ops::RangeInclusive<u64> = 0..=3_600_000;
+
 /// How long a majority may wait for the remaining voters after a full restart, in milliseconds: up to a day.
 const FULL_RESTART_MS: std::ops::RangeInclusive<u64> = 0..=86_400_000;
 
@@ -582,6 +585,9 @@ impl Draft {
             ["cluster", "secret_file"] => cluster.secret_file = Some(value.into()),
             ["cluster", "election_timeout"] => {
                 cluster.election_timeout_ms = integer(value, "a number of milliseconds", ELECTION_MS)?;
+            }
+            ["cluster", "formation_delay"] => {
+                cluster.formation_delay_ms = integer(value, "a number of milliseconds", FORMATION_DELAY_MS)?;
             }
             ["cluster", "full_restart_timeout"] => {
                 cluster.full_restart_timeout_ms = integer(value, "a number of milliseconds", FULL_RESTART_MS)?;

@@ -16,7 +16,7 @@ const KEYS: &str = "
     auth_http.** auth_ldap.** auth_mechanisms.* auth_oauth2.** amqp10_client.** amqp_client.** aws.** background_gc_enabled
     background_gc_target_interval body_budget.absolute body_budget.relative channel_interceptor.** channel_max channel_max_per_node
     channel_operation_timeout classic_queue.** classic_queue.deliver_before_sync
-    cluster.election_timeout cluster.full_restart_timeout
+    cluster.election_timeout cluster.formation_delay cluster.full_restart_timeout
     cluster.listen cluster.lost_after cluster.replace_after cluster.replication_factor cluster.secret_file cluster.shards
     cluster.ssl_options.** cluster.standby
     cluster_exchange_limit cluster_formation.** cluster_formation.classic_config.nodes.* cluster_formation.peer_discovery_backend

@@ -298,6 +298,9 @@ pub(crate) struct ClusterConfig {
     pub tls: ClusterTls,
     /// How long a node may be away before others have its votes, in milliseconds.
     pub lost_after_ms: u64,
+    /// How long new nodes wait for a connection from an existing cluster, in milliseconds. The default covers a connection attempt that
+    /// began while the host was down.
+    pub formation_delay_ms: u64,
     /// How long a majority waits for the remaining voters after a restart of all nodes, in milliseconds.
     pub full_restart_timeout_ms: u64,
     /// How long a leader may be silent, in milliseconds.
@@ -710,6 +713,7 @@ impl Default for Config {
                 own_secret_file: None,
                 tls: ClusterTls::default(),
                 lost_after_ms: 60_000,
+                formation_delay_ms: 3000,
                 full_restart_timeout_ms: 20_000,
                 election_timeout_ms: 1000,
                 is_standby: false,

@@ -39,15 +39,19 @@ pub(crate) fn declare(cx: &mut Context, channel: u16, spec: ExchangeSpec) -> Res
     let (name, arguments, passive) = (&*spec.name, &spec.arguments, spec.mode != DeclareMode::Create);
     let request = ExchangeDeclare { name, kind: &spec.kind, passive, durable, auto_delete, internal, arguments };
     let presence = cx.vhost().read().check_declare_exchange(&request)?;
-    let (Presence::Missing, Some(kind)) = (presence, ExchangeKind::from_name(&spec.kind)) else {
+    let kind = ExchangeKind::from_name(&spec.kind);
+    // After a recovery, the metadata can have an exchange whose queues their shard has deleted.
+    let lacks_queues = !passive && kind == Some(ExchangeKind::Delayed) && cx.vhost().read().delays_of(name).is_none();
+    let is_missing = matches!(presence, Presence::Missing);
+    let Some(kind) = kind.filter(|_| is_missing || lacks_queues) else {
         cx.reply_unchanged(channel, Reply::ExchangeDeclared);
         return Ok(());
     };
     cx.node.settings().restrictions.check_exchange(kind)?;
-    if cx.node.settings().limits.exchanges.is_some() {
+    if is_missing && cx.node.settings().limits.exchanges.is_some() {
         cx.node.check_new_exchange(cx.vhost().name(), name)?;
     }
-    if kind == ExchangeKind::Delayed && cx.vhost().read().delays_of(name).is_none() {
+    if lacks_queues {
         // The queues for the delayed messages are created first.
         let shard = cx.node.membership().shard_for_new_queue(cx.node.default_leader_locator());
         let op = Op::DeclareDelays { id: QueueId(0), shard, exchange: name.into() };

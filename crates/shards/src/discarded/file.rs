@@ -19,10 +19,14 @@ pub(crate) struct PendingFile<'a> {
     file: Arc<dyn File>,
     written_bytes: u64,
     buffer: Vec<u8>,
+    is_staged: bool,
 }
 
+/// The extension that replaces that of a file until its commit.
+pub(crate) const TEMPORARY_EXTENSION: &str = "new";
+
 fn temporary(path: &Path) -> PathBuf {
-    path.with_extension("new")
+    path.with_extension(TEMPORARY_EXTENSION)
 }
 
 impl<'a> PendingFile<'a> {
@@ -37,7 +41,7 @@ impl<'a> PendingFile<'a> {
             fs.create(&temporary(&path))
         };
         let file = create().map_err(StorageError::io("write", &path))?;
-        Ok(Self { fs, directory, path, file, written_bytes: 0, buffer: Vec::new() })
+        Ok(Self { fs, directory, path, file, written_bytes: 0, buffer: Vec::new(), is_staged: false })
     }
 
     pub(crate) fn append(&mut self, part: &[u8]) -> Result<(), StorageError> {
@@ -53,6 +57,14 @@ impl<'a> PendingFile<'a> {
             self.buffer.clear();
         }
         Ok(())
+    }
+
+    /// Syncs the file, and keeps it under its temporary name. Returns the path that the caller has to give it.
+    pub(crate) fn stage(mut self) -> Result<PathBuf, StorageError> {
+        self.flush()?;
+        self.file.sync().map_err(StorageError::io("write", &self.path))?;
+        self.is_staged = true;
+        Ok(self.path.clone())
     }
 
     /// Syncs the file, gives it its name, and returns its path.
@@ -71,6 +83,8 @@ impl<'a> PendingFile<'a> {
 impl Drop for PendingFile<'_> {
     fn drop(&mut self) {
         // After a commit, no file has this name.
-        let _ = self.fs.remove(&temporary(&self.path));
+        if !self.is_staged {
+            let _ = self.fs.remove(&temporary(&self.path));
+        }
     }
 }

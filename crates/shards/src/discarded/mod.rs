@@ -1,9 +1,10 @@
 //! Saves the messages of log entries that a leader is about to replace, in files that `warrenmq restore` imports.
 //!
-//! Normally such messages were never confirmed. They may have been if another node was restored from an older copy. `saved_replica.rs` saves
-//! a whole replica in the same format.
+//! Normally such messages were never confirmed. They may have been if another node was restored from an older copy. `saved_replica.rs` and
+//! `saved_at_recovery.rs` save stored messages in the same format.
 
 pub(crate) mod file;
+pub(crate) mod queue_files;
 
 use std::collections::BTreeMap;
 use std::io::{self, Read as _};

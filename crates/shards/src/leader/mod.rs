@@ -124,7 +124,7 @@ pub(crate) struct Election {
     pub(crate) timeouts: FailoverTimeouts,
     /// This node has known no earlier leader since it started.
     pub(crate) is_first: bool,
-    /// How long this replica has been open.
+    /// How long this replica has been open. A recovery of the shard restarts that time.
     pub(crate) uptime_ms: u64,
 }
 

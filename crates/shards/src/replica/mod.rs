@@ -36,8 +36,9 @@ pub(crate) struct Replica {
     lease: LeaseTerm,
     /// The last term in which this node led. The queues already count the returns in its entries. A received snapshot clears it.
     led_in: Option<u64>,
-    /// The monotonic time at which this replica opened.
+    /// The monotonic time at which this replica opened, or first led in the epoch `led_epoch`. No queue counts as unused before it.
     opened_ms: u64,
+    led_epoch: u64,
     /// The requests of forwarders that wait until this node may serve them. None has arrived before the current term.
     deferred: Vec<DeferredInput>,
     /// The effects that are not dispatched yet. Only an inline turn leaves any.
@@ -72,6 +73,7 @@ impl Replica {
             lease: LeaseTerm::default(),
             led_in: None,
             opened_ms: clock::monotonic_ms(),
+            led_epoch: 0,
             deferred: Vec::new(),
             effects: Vec::new(),
             unreported: None,
@@ -365,6 +367,11 @@ impl Replica {
         let Some(term) = self.elected_in.take_if(|_| self.state.context.directory().knows_metadata()) else { return };
         self.step_down(clients);
         self.led_in = Some(term);
+        // A recovered shard can lack the last uses of its queues.
+        let epoch = cluster::epoch_of(storage::Term(term));
+        if std::mem::replace(&mut self.led_epoch, epoch) != epoch {
+            self.opened_ms = clock::monotonic_ms();
+        }
         clients.drop_deliveries_of_earlier_epoch();
         self.state.invalidate_move();
         let (metadata_index, records) = self.state.context.queues_of_shard(self.state.id);

@@ -221,6 +221,7 @@ fn settings(host: &Host, index: usize) -> Settings {
         address: name.clone(),
         lost_after_ms: host.lost_after_ms,
         uses_discovery: false,
+        formation_delay_ms: 0,
         full_restart_timeout_ms: 1000,
         tls: None,
         peers,
