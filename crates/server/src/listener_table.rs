@@ -10,7 +10,7 @@ use tokio::net::TcpListener;
 use websocket::{Framing, Negotiation};
 
 use crate::config::{Config, HttpsConfig, ListenAddress, SocketOptions, TcpPlugin, WebPlugin};
-use crate::listeners::{self, Bound};
+use crate::listeners::{self, Bound, PortReservation};
 use crate::start_errors::{cannot_listen, cannot_listen_for};
 use crate::tls;
 
@@ -106,6 +106,8 @@ pub(crate) struct Row {
     pub(crate) max_websockets: Option<usize>,
     /// No setting asked for the address, so the node starts without it if it is in use.
     is_optional: bool,
+    /// Set if the system has chosen the port.
+    pub(crate) port_reservation: Option<PortReservation>,
 }
 
 /// A protocol's adapter, and how the protocol is carried over WebSocket.
@@ -199,6 +201,7 @@ impl Table<'_> {
             options: SocketOptions::default(),
             max_websockets: None,
             is_optional: false,
+            port_reservation: None,
         }
     }
 
@@ -253,8 +256,12 @@ impl Table<'_> {
 /// A required address is not available.
 pub(crate) fn bind(rows: Vec<Row>) -> anyhow::Result<Vec<(Bound, Row)>> {
     let mut bound = Vec::new();
-    for row in rows {
-        bound.extend(row.check(listeners::bind_with(row.address, row.options))?.map(|socket| (socket, row)));
+    for mut row in rows {
+        let Some(socket) = row.check(listeners::bind_with(row.address, row.options))? else { continue };
+        if row.address.port() == 0 {
+            row.port_reservation = socket.reserve_port();
+        }
+        bound.push((socket, row));
     }
     Ok(bound)
 }

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
 
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::TcpListener;
@@ -15,7 +16,21 @@ const BACKLOG: i32 = 4096;
 #[derive(Debug)]
 pub(crate) struct Bound(Socket, SocketOptions);
 
+/// A bound socket that never listens. It keeps the system from assigning an ephemeral port to another socket while the port's listener
+/// is closed, as after `stop_app` or `drain`. Clients are still refused.
+#[derive(Clone, Debug)]
+pub(crate) struct PortReservation {
+    _socket: Arc<Socket>,
+}
+
 impl Bound {
+    /// Reserves the port. Must be called before the socket listens. Returns `None` on a system that does not bind an address twice.
+    pub(crate) fn reserve_port(&self) -> Option<PortReservation> {
+        let address = self.0.local_addr().ok()?.as_socket()?;
+        let Self(socket, _) = bind_to(address, SocketOptions::default()).ok()?;
+        Some(PortReservation { _socket: Arc::new(socket) })
+    }
+
     /// Sets the length of the accept queue. `None` selects the default.
     pub(crate) fn with_backlog(self, backlog: Option<i32>) -> Self {
         Self(self.0, SocketOptions { backlog, ..self.1 })

@@ -18,6 +18,7 @@ use tokio::time::timeout;
 use crate::config::{Config, Environment, ListenAddress};
 use crate::connection_rate::ConnectionRate;
 use crate::ctl::{self, Listener, NodeFacts, RunTime};
+use crate::listeners::PortReservation;
 use crate::node_settings::{log_settings, settings, total_memory_bytes};
 use crate::open_listeners::OpenListeners;
 use crate::phase::{Need, Phase};
@@ -47,6 +48,8 @@ pub(crate) struct App {
     pub(crate) listeners: Vec<ListenAddress>,
     /// The same with TLS.
     pub(crate) tls_listeners: Vec<ListenAddress>,
+    /// The reservations of the ephemeral ports among these addresses.
+    pub(crate) port_reservations: Vec<PortReservation>,
     /// The runtime that it lives on.
     pub(crate) runtime: Handle,
     /// Whether new clients are let in.
@@ -206,6 +209,9 @@ pub(crate) async fn run(
         facts: facts(config, files),
         listeners: addresses(listener_table::AMQP, false),
         tls_listeners: addresses(listener_table::AMQP, true),
+        port_reservations: (open.iter().filter(|(_, row)| row.kind == listener_table::AMQP))
+            .filter_map(|(_, row)| row.port_reservation.clone())
+            .collect(),
         runtime: Handle::current(),
         is_open: watch::channel(true).0,
         served: watch::Sender::default(),

@@ -26,7 +26,7 @@ pub(crate) use self::repair::{TimeSuperseded, is_restartable};
 use self::stored::{DataId, Stored};
 use crate::config::{Config, ListenAddress};
 use crate::ctl::{Control, Listener, Names};
-use crate::listeners;
+use crate::listeners::{self, PortReservation};
 use crate::node::{self, Removal};
 use crate::node_settings;
 use crate::phase::Phase;
@@ -81,8 +81,8 @@ pub(crate) struct Supervisor {
     reloader: Reloader,
     shutdown: Shutdown,
     phase: watch::Sender<Phase>,
-    /// The first broker's plain and TLS addresses. Later brokers reuse them, including ephemeral ports.
-    listeners: OnceLock<[Vec<ListenAddress>; 2]>,
+    /// The first broker's plain and TLS addresses. Later brokers reuse them, including ephemeral ports, which stay reserved.
+    listeners: OnceLock<([Vec<ListenAddress>; 2], Vec<PortReservation>)>,
     /// A broker of this process has run as a cluster member. `accept_damage` then no longer applies, because a member refuses it.
     was_member: AtomicBool,
     /// The node has failed to leave its provisional cluster. Each attempt closes the client connections, so this process makes no other.
@@ -413,7 +413,8 @@ impl Supervisor {
         if let Ok(phase) = phase.wait_for(is_decided).await
             && let Some(app) = phase.app()
         {
-            self.listeners.get_or_init(|| [app.listeners.clone(), app.tls_listeners.clone()]);
+            self.listeners
+                .get_or_init(|| ([app.listeners.clone(), app.tls_listeners.clone()], app.port_reservations.clone()));
             self.cancel_reset();
             if done == Done::Now {
                 self.reloader.apply_to_new_broker(app);
@@ -434,7 +435,7 @@ impl Supervisor {
         let (stop, shutdown) = self.shutdown.with_order();
         let (mut config, files) = (self.effective_config(), self.files.clone());
         crate::refresh_plugins(&mut config);
-        if let Some([plain, with_tls]) = self.listeners.get() {
+        if let Some(([plain, with_tls], _)) = self.listeners.get() {
             config.listeners.clone_from(plain);
             config.tls.listeners.clone_from(with_tls);
         }

@@ -154,3 +154,25 @@ fn http_and_websocket_listeners_have_the_configured_backlog() {
         }
     });
 }
+
+/// The system assigns only ports that no socket has bound. A socket without `SO_REUSEADDR` is subject to the same rule.
+#[cfg(target_os = "linux")]
+#[test]
+fn an_ephemeral_port_stays_reserved_while_its_listener_is_closed() {
+    use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with};
+    for (close, open) in [("stop_app", "start_app"), ("drain", "revive")] {
+        let node = Node::start();
+        node.ctl_ok(&[close]);
+        // A connection would keep the port in use after its close.
+        let listening = format!("0100007F:{:04X} 00000000:0000 0A", node.addr().port());
+        eventually("the listener is closed", || {
+            !std::fs::read_to_string("/proc/net/tcp").expect("the table of sockets").contains(&listening)
+        });
+        let other = socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None).expect("a socket");
+        assert_eq!(bind(&other, &node.addr()), Err(rustix::io::Errno::ADDRINUSE), "after {close}");
+        assert!(TcpStream::connect(node.addr()).is_err(), "clients are refused after {close}");
+        node.ctl_ok(&[open]);
+        eventually("the listener is open", || TcpStream::connect(node.addr()).is_ok());
+        Wire::open(&node).close();
+    }
+}
