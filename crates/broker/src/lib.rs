@@ -27,6 +27,7 @@ pub use replication::{
 };
 pub use runtime::abort_on_panic::before_abort;
 pub use runtime::memory;
+pub use shards::discarded::unpack_record;
 pub use stream_connection::Streaming;
 pub use topology::{auth, policy};
 pub use {admin, metadata, tls, topology};

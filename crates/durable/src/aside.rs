@@ -78,23 +78,25 @@ pub fn message_to_exact_json(message: &Message) -> Map<String, Value> {
     object
 }
 
-/// Finds the messages in a file of the log or a segment. Keeps one entry, or one segment, in memory.
+/// Finds the messages in a file of the log or a segment. Keeps one entry, or one segment, in memory. `unpack` returns the messages of
+/// a stream's log record.
 ///
 /// # Errors
 /// The file cannot be read, or is neither.
-pub fn read_aside(path: &Path, each: &mut dyn FnMut(FoundMessage)) -> Result<(), StorageError> {
+pub fn read_aside(
+    path: &Path,
+    unpack: fn(&Message) -> Vec<Message>,
+    each: &mut dyn FnMut(FoundMessage),
+) -> Result<(), StorageError> {
     storage::aside::read(path, &mut |Found { offset, is_damaged, content }| match content {
         Content::Entry { payload, .. } => {
             // Of the metadata, and what is damaged beyond recognition.
             let Some(decoded) = entry::decode(&payload) else { return };
             for op in decoded.ops {
                 let LogOp::Enqueue { targets, message, .. } = op else { continue };
-                if message.is_record() {
-                    // Of a stream, whose messages have no form that this command could show.
-                    continue;
-                }
-                let queues = targets.as_slice().iter().map(|queue| queue.0).collect();
-                if let Some(message) = message.resolve(std::slice::from_ref(&payload)) {
+                let Some(message) = message.resolve(std::slice::from_ref(&payload)) else { continue };
+                for message in if message.is_record() { unpack(&message) } else { vec![message] } {
+                    let queues = targets.as_slice().iter().map(|queue| queue.0).collect();
                     each(found(offset, is_damaged, queues, None, decoded.now_ms, message));
                 }
             }

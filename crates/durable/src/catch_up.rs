@@ -7,11 +7,11 @@
 
 use std::collections::BTreeMap;
 
-use queue::{Chunk, ChunkKind, Intervals, QueueId, Shard};
+use queue::{Chunk, ChunkKind, Intervals, Message, QueueId, Shard};
 use rustc_hash::FxHashSet;
-use storage::{FileId, FileKind, NewMessage, SegmentNumber, StorageError};
+use storage::{FileId, FileKind, GroupId, NewMessage, QueueKey, SegmentNumber, Segments, StorageError};
 
-use crate::reader::Reader;
+use crate::reader::{self, Reader};
 use crate::sharing;
 use crate::snapshot::SavedQueue;
 use crate::stored::{Span, has_file, stored_from};
@@ -72,6 +72,43 @@ impl Fetched {
     fn segment_of(&self, span: Span) -> SegmentNumber {
         self.segments[self.spans.partition_point(|other| (other.queue, other.end) <= (span.queue, span.first))]
     }
+}
+
+/// The end of each queue's sequence numbers in the uncounted segments of a group, and the error of a segment whose index is unreadable.
+#[must_use]
+pub fn fetched_ends(segments: &Segments, group: GroupId) -> (BTreeMap<QueueId, u64>, Option<StorageError>) {
+    let (mut ends, mut unreadable) = (BTreeMap::new(), None);
+    for segment in segments.uncounted(group) {
+        match segments.index(segment) {
+            Ok(index) => {
+                for run in index.runs {
+                    let end: &mut u64 = ends.entry(QueueId(run.queue.0)).or_default();
+                    *end = run.intervals.iter().fold(*end, |end, interval| end.max(interval.last + 1));
+                }
+            }
+            Err(StorageError::Gone { .. }) => {}
+            Err(error) => unreadable = Some(error),
+        }
+    }
+    (ends, unreadable)
+}
+
+/// Reads about `max_bytes` of a queue's intact messages in segments, live or not, from a sequence number on. Returns them with the next
+/// sequence number, or `None` after the last one.
+///
+/// # Errors
+/// A segment is unreadable.
+pub fn read_fetched(
+    segments: &Segments,
+    group: GroupId,
+    queue: QueueId,
+    from: u64,
+    max_bytes: u64,
+) -> Result<Option<(Vec<Message>, u64)>, StorageError> {
+    let records = segments.read_intact(group, QueueKey(queue.0), from, max_bytes)?;
+    let Some(next) = records.last().map(|last| last.sequence + 1) else { return Ok(None) };
+    let decode = |record: storage::Message| reader::split(&record.body)?.0.resolve(&[record.body]);
+    Ok(Some((records.into_iter().filter_map(decode).collect(), next)))
 }
 
 /// The live messages in `queues`, which are sorted by ID.

@@ -12,7 +12,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use storage::{DiskFs, FileSystem, Identity, Snapshots, StorageError, remove_obsolete};
+use storage::{DiskFs, FileSystem, Identity, Log, LogOptions, Snapshots, StorageError, remove_obsolete};
 
 use crate::snapshot::store_at;
 
@@ -162,7 +162,7 @@ fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
 }
 
 /// Corruption that kept the node from starting. The record exists until the node is a full replica again.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PendingRepair {
     /// The number of the quarantine directory; 0 if there is none.
     pub quarantine: u64,
@@ -195,6 +195,28 @@ impl PendingRepair {
     #[must_use]
     pub fn former_node(&self, fs: &dyn FileSystem, dir: &Path) -> Option<[u8; 16]> {
         Some(Identity::load(fs, &quarantine_path(dir, self.quarantine)).ok()??.node)
+    }
+
+    /// Opens the quarantined log for reading. Returns `None` if it is missing or unreadable.
+    #[must_use]
+    pub fn open_quarantined_log(&self, fs: &Arc<dyn FileSystem>, dir: &Path) -> Option<Log> {
+        let quarantine = quarantine_path(dir, self.quarantine);
+        let identity = Identity::load(&**fs, &quarantine).ok()??;
+        // The options apply only to writes, and to spare files, which a quarantine does not have.
+        let opened = Log::open_read_only(Arc::clone(fs), &quarantine.join("log"), identity, LogOptions::default());
+        opened.ok().map(|(log, _)| log)
+    }
+
+    /// Like [`Rejoin::mark_replaced_shard`], for a recovery after the switch. It does nothing if the quarantine was deleted.
+    ///
+    /// # Errors
+    /// The quarantine cannot be written.
+    pub fn mark_replaced_shard(&self, fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
+        let quarantine = quarantine_path(dir, self.quarantine);
+        if !may_contain(&quarantine, "log") {
+            return Ok(());
+        }
+        store_at(fs, &quarantine, &quarantine.join(REPLACED_SHARD), &[])
     }
 
     /// Prunes the quarantined log, and deletes the record. The log stays complete if it can have the only copy of messages: if it

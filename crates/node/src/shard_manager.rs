@@ -7,7 +7,7 @@ use cluster::{ClusterError, EpochMembers, MemberId, epoch_of};
 use durable::shard_group;
 use replication::ClosedGroup;
 use runtime::abort_on_panic;
-use shards::{Shards, save_replica};
+use shards::{Shards, save_partial_copy, save_replica};
 use topology::ShardId;
 
 /// The delay before a manager repeats a step that had to wait.
@@ -22,7 +22,8 @@ pub(crate) async fn manage_shards(shards: Arc<Shards>) {
     let is_repaired = durable::is_repairing(shards.store().dir());
     loop {
         for shard in shards.table().shard_ids().skip(managed) {
-            let manager = ShardManager { shards: Arc::clone(&shards), shard, is_repaired, idle_since: None };
+            let manager =
+                ShardManager { shards: Arc::clone(&shards), shard, is_repaired, idle_since: None, saved_for_epoch: 0 };
             abort_on_panic::spawn(manager.run());
             managed += 1;
         }
@@ -40,6 +41,8 @@ struct ShardManager {
     is_repaired: bool,
     /// Since when no shard has been moving to this repaired node, on its clock.
     idle_since: Option<Duration>,
+    /// The last epoch before which the node has saved the data of an incomplete catch-up.
+    saved_for_epoch: u64,
 }
 
 /// What the local replica needs next.
@@ -120,7 +123,18 @@ impl ShardManager {
     }
 
     /// Returns whether the step is done.
-    async fn execute(&self, step: Step) -> Result<bool, ClusterError> {
+    async fn execute(&mut self, step: Step) -> Result<bool, ClusterError> {
+        let epoch = self.shards.membership().epoch(self.shard);
+        if matches!(step, Step::FoundEpoch | Step::JoinEpoch | Step::Discard) && self.saved_for_epoch < epoch {
+            // The catch-up reuses the kept files of a repair that has followed the recovery.
+            if !(self.may_have_kept_files() && self.shards.former_replicas().is_current(&self.shards, self.shard).await)
+            {
+                save_partial_copy(&self.shards, self.shard).await;
+            }
+            self.saved_for_epoch = epoch;
+            // The shard can have been recovered again meanwhile, so the caller determines the step again.
+            return Ok(true);
+        }
         let (shard, groups, membership) = (self.shard, self.shards.groups(), self.shards.membership());
         let group = groups.handle(shard_group(shard));
         Ok(match step {

@@ -287,6 +287,9 @@ impl Node {
         lost.into_iter().for_each(|(queue, messages)| self.directory.report_lost(queue, messages));
         self.exchange_states.fetch(self.peers()).await;
         if self.membership().formation().is_recovering() {
+            for shard in self.shards.table().shard_ids().collect::<Vec<_>>() {
+                shards::save_partial_copy(&self.shards, shard).await;
+            }
             shards::save_messages_at_risk(&self.shards, self.settings.accept_damage).await;
         }
         self.shards.metadata_known();

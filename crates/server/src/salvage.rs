@@ -17,6 +17,9 @@ pub(crate) struct SalvageArgs {
     /// Show only the messages of the queue with this ID
     #[arg(long, value_name = "NUMBER")]
     queue: Option<u64>,
+    /// Also show the stream messages of write-ahead log files, except for compressed batches
+    #[arg(long)]
+    streams: bool,
     /// Write-ahead log files (*.log, *.log.lost) or segment files (*.segment, *.damaged)
     #[arg(required = true)]
     files: Vec<PathBuf>,
@@ -31,6 +34,7 @@ pub(crate) fn run(args: &SalvageArgs) -> anyhow::Result<()> {
     if !args.json {
         writeln!(out, "file\toffset\tqueue\tnumber\texchange\trouting_key\tbytes\tstate")?;
     }
+    let unpack = if args.streams { broker::unpack_record } else { |_: &_| Vec::new() };
     for file in &args.files {
         let mut written = Ok(());
         let name = file.display().to_string();
@@ -39,7 +43,7 @@ pub(crate) fn run(args: &SalvageArgs) -> anyhow::Result<()> {
                 written = if args.json { line(&mut out, &name, &message) } else { row(&mut out, &name, &message) };
             }
         };
-        broker::read_aside(file, &mut each).with_context(|| format!("cannot read {name}"))?;
+        broker::read_aside(file, unpack, &mut each).with_context(|| format!("cannot read {name}"))?;
         match written {
             // The reader has seen enough.
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(()),

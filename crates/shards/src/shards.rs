@@ -16,6 +16,7 @@ use runtime::{YieldPolicy, abort_on_panic, clock};
 use topology::{ConnectionId, ShardId};
 
 use crate::context::{ShardContext, ShardSettings, blocking};
+use crate::former_replicas::FormerReplicas;
 use crate::memory::MemoryShard;
 use crate::replica::Replica;
 use crate::replica_snapshot::{self, Restored};
@@ -41,6 +42,7 @@ pub struct Shards {
     pub(crate) replica_save: tokio::sync::Mutex<()>,
     /// The error that keeps [`crate::save_messages_at_risk`] waiting.
     pub(crate) recovery_save_error: Mutex<Option<String>>,
+    former_replicas: FormerReplicas,
 }
 
 impl fmt::Debug for Shards {
@@ -82,7 +84,13 @@ impl Shards {
             closing: Mutex::default(),
             replica_save: tokio::sync::Mutex::default(),
             recovery_save_error: Mutex::default(),
+            former_replicas: FormerReplicas::default(),
         }
+    }
+
+    /// The replicas that this node had before its pending repair.
+    pub fn former_replicas(&self) -> &FormerReplicas {
+        &self.former_replicas
     }
 
     /// The state that the shards share.

@@ -7,6 +7,7 @@
 
 use std::io::{self, IoSlice};
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use crate::chunk::Header;
 use crate::files::Name;
@@ -15,6 +16,7 @@ use crate::repair::take_intact;
 use crate::segment::{self, FIRST_CHUNK, Segment};
 use crate::stream::{Stream, Writer};
 use crate::tracking::State;
+use crate::transfer::StreamCopy;
 
 /// The chunks after the end of a stream.
 pub(crate) struct Staged {
@@ -29,6 +31,15 @@ impl Stream {
     #[must_use]
     pub fn staged_end(&self) -> u64 {
         self.staged.lock().as_ref().map_or_else(|| self.view.lock().next_offset, |staged| staged.next_offset)
+    }
+
+    /// The segments with staged chunks. The first one can begin with chunks that are part of the stream.
+    #[must_use]
+    pub fn staged_copy(self: &Arc<Self>) -> Option<StreamCopy> {
+        let staged = self.staged.lock();
+        let (staged, mut copy) = (staged.as_ref()?, self.copy());
+        (copy.segments, copy.next_offset) = (staged.segments.clone(), staged.next_offset);
+        Some(copy)
     }
 
     /// The header of the last staged chunk that starts before the offset `end`. Skips corrupt headers within a segment.

@@ -33,6 +33,7 @@ mod mqtt;
 mod one_history;
 mod other_nodes;
 mod outages;
+mod partial_copies;
 mod partitions;
 mod peer_discovery;
 mod placement;

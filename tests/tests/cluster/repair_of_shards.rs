@@ -118,7 +118,13 @@ fn a_repair_keeps_the_files_of_a_recovered_shard() {
     let repaired = number_of(names(&await_placement(cluster.node(0), "abcde", 3)[0]["replicas"])[0]);
     fill(&cluster);
     eventually("the shard has messages", || shards(cluster.node(0))[0]["bytes"] != 0);
+    let reported = |cluster: &Cluster| {
+        let problems = cluster.node(repaired).ctl(&["problems", "--formatter", "json"]).stdout;
+        String::from_utf8_lossy(&problems).matches("discarded_messages").count()
+    };
+    let before = reported(&cluster);
     assert_repair_keeps_files(&mut cluster, "abcde", repaired);
+    assert_eq!(reported(&cluster), before, "the recovery has preceded the repair, so the node saves nothing");
 }
 
 #[test]

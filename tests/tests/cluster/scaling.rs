@@ -128,7 +128,7 @@ pub(crate) fn join(cluster: &mut Cluster, name: &str, config: &str, seed: usize)
 }
 
 /// Runs `warrenmq recover` for a stopped node. Returns whether it succeeded, and its output.
-fn recover(cluster: &Cluster, number: usize, options: &[&str]) -> (bool, String) {
+pub(crate) fn recover(cluster: &Cluster, number: usize, options: &[&str]) -> (bool, String) {
     let setup = cluster.setup(number);
     let secret = setup.arguments.iter().skip_while(|word| *word != "--cluster-secret-file").take(2);
     let mut command = Command::new(binary());

@@ -95,7 +95,7 @@ impl Admin {
                 Severity::Warning,
                 format!("Node {own} has quarantined a replica from before `recover_shard`"),
                 format!("{} can have confirmed messages that the cluster lacks", quarantine.display()),
-                "If you need them, read its log files and segments with `warrenmq salvage`. Then delete the directory",
+                "If you need them, read its log files and segments with `warrenmq salvage --streams`. Then delete the directory",
             ));
         }
         for (queue, file) in shards::discarded::files(&self.node.settings().data_dir) {
@@ -143,6 +143,33 @@ impl Admin {
                     format!(
                         "{} {record} messages of {origin}. At the recovery, they lacked a queue, or were about to expire, exceed a \
                          limit or be dead-lettered. The recovered node can have missed a declaration or a policy change",
+                        file.display()
+                    ),
+                    next_step,
+                ));
+                continue;
+            }
+            if file.file_name().is_some_and(|name| name.to_string_lossy().contains("-partial")) {
+                let (verb, record, next_step) = match is_omitted {
+                    true => (
+                        "could not save all",
+                        "stands for",
+                        "Restore the queue from a backup if it lacks messages. Then delete the file",
+                    ),
+                    false => (
+                        "has saved",
+                        "has",
+                        "If the queue lacks messages, import the file with `warrenmq restore --from FILE --vhost VHOST --queue QUEUE`. \
+                         It can include messages that were consumed. Then delete the file",
+                    ),
+                };
+                problems.push(problem(
+                    "discarded_messages",
+                    Severity::Warning,
+                    format!("Node {own} {verb} messages of an incomplete replica"),
+                    format!(
+                        "{} {record} messages of {origin}. The node was catching up when their shard was recovered, and the recovered \
+                         shard can lack them",
                         file.display()
                     ),
                     next_step,

@@ -1,7 +1,7 @@
 //! Saves the messages of log entries that a leader is about to replace, in files that `warrenmq restore` imports.
 //!
-//! Normally such messages were never confirmed. They may have been if another node was restored from an older copy. `saved_replica.rs` and
-//! `saved_at_recovery.rs` save stored messages in the same format.
+//! Normally such messages were never confirmed. They may have been if another node was restored from an older copy. `saved_replica.rs`,
+//! `saved_partial_copy.rs` and `saved_at_recovery.rs` save stored messages in the same format.
 
 pub(crate) mod file;
 pub(crate) mod queue_files;
@@ -160,6 +160,13 @@ pub(crate) fn read(
         }
         Ok(())
     })
+}
+
+/// The messages of a stream's log record, without its compressed batches.
+#[must_use]
+pub fn unpack_record(record: &Message) -> Vec<Message> {
+    let uncompressed = |line| if let Line::Message(message) = line { Some(message) } else { None };
+    lines_of(record).into_iter().filter_map(uncompressed).collect()
 }
 
 fn lines_of(message: &Message) -> Vec<Line> {

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::path::PathBuf;
 
 use durable::{CapturedQueue, Store};
 use queue::{Chunk, Message, QueueId, Stamp};
 use storage::{GroupId, StorageError};
-use stream::{Entries, HEADER_BYTES};
+use stream::{Entries, HEADER_BYTES, StreamCopy};
 
 use super::file::PendingFile;
 use super::{DIRECTORY, Line, lines_of_entry, message_file, write_name};
@@ -125,14 +125,26 @@ impl<'a> QueueFiles<'a> {
     /// Writes the messages of a stream before the offset `end`, at which a chunk starts or the stream has ended.
     pub(crate) fn write_stream(&mut self, stream: QueueId, end: u64) -> Result<(), StorageError> {
         let Some(stream) = self.store().streams().find(stream.0) else { return Ok(()) };
-        let (copy, mut written) = (stream.copy(), Ok(()));
+        let copy = stream.copy();
         if end <= copy.offsets().start {
             return Ok(());
         } else if end >= copy.offsets().end {
             self.check_space(stream.status().bytes)?;
         }
-        let visited = copy.for_each_chunk(0, |chunk| {
-            if chunk.header.first_offset >= end {
+        self.write_chunks(&copy, 0..end)
+    }
+
+    /// Writes the messages that a catch-up has staged after the end of a stream.
+    pub(crate) fn write_staged_chunks(&mut self, stream: QueueId) -> Result<(), StorageError> {
+        let Some(stream) = self.store().streams().find(stream.0) else { return Ok(()) };
+        let Some(copy) = stream.staged_copy() else { return Ok(()) };
+        self.write_chunks(&copy, stream.status().next_offset..u64::MAX)
+    }
+
+    fn write_chunks(&mut self, copy: &StreamCopy, offsets: Range<u64>) -> Result<(), StorageError> {
+        let mut written = Ok(());
+        let visited = copy.for_each_chunk(offsets.start, |chunk| {
+            if chunk.header.first_offset >= offsets.end {
                 return ControlFlow::Break(());
             }
             let data = chunk.bytes.get(HEADER_BYTES + usize::from(chunk.header.filter_bytes)..).unwrap_or_default();

@@ -17,6 +17,7 @@ use runtime::abort_on_panic;
 
 use crate::context::blocking;
 use crate::context::integrity_state::{Corruption, Subject};
+use crate::discarded::RETRY_INTERVAL;
 use crate::shards::Shards;
 
 /// How often a node checks whether the repair that preceded its start is complete.
@@ -56,7 +57,22 @@ async fn finish_startup_repair(shards: Arc<Shards>, pending: PendingRepair) {
     };
     let is_complete =
         || is_replaced() && membership.nodes().iter().any(|node| node.member == me && node.has_assigned_roles);
-    while shards.groups().view(durable::METADATA).is_none() || !is_complete() {
+    // The restoration of an identity file leaves no quarantine, and the operator can have deleted it.
+    let mut may_prune_log = former.is_some();
+    loop {
+        let is_done = shards.groups().view(durable::METADATA).is_some() && is_complete();
+        if may_prune_log && has_replaced_shard(&shards).await {
+            let (store, repair) = (Arc::clone(shards.store()), pending.clone());
+            if let Err(error) = blocking(move || repair.mark_replaced_shard(&**store.fs(), store.dir())).await {
+                tracing::warn!(%error, "cannot record that the quarantine has a replica of a recovered shard; retrying");
+                tokio::time::sleep(RETRY_INTERVAL).await;
+                continue;
+            }
+            may_prune_log = false;
+        }
+        if is_done {
+            break;
+        }
         tokio::time::sleep(STARTUP_REPAIR_POLL_INTERVAL).await;
     }
     let dir = shards.store().dir().to_owned();
@@ -64,6 +80,16 @@ async fn finish_startup_repair(shards: Arc<Shards>, pending: PendingRepair) {
         tracing::warn!(%error, "cannot delete quarantined write-ahead log files; the next start tries again");
     }
     shards.integrity().resolved(&Subject::Startup);
+}
+
+/// Whether `recover_shard` has replaced a shard that this node stored before its repair.
+async fn has_replaced_shard(shards: &Shards) -> bool {
+    for shard in shards.table().shard_ids().collect::<Vec<_>>() {
+        if shards.former_replicas().is_replaced(shards, shard).await {
+            return true;
+        }
+    }
+    false
 }
 
 /// Removes the member that this node was before its repair. The metadata leader does that by itself only if the name is the same.
