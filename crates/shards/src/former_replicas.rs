@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
-use cluster::{StoredEnd, epoch_of};
+use cluster::{MemberId, StoredEnd, epoch_of};
 use durable::rejoin::PendingRepair;
 use durable::{Store, shard_group};
 use storage::{GroupId, Log, Term};
@@ -17,11 +17,24 @@ use crate::context::{ShardContext, blocking};
 /// The epoch of each group that has entries in the quarantined log. `None` if that log is missing or unreadable.
 type Epochs = Option<BTreeMap<GroupId, u64>>;
 
-/// Reads the quarantined log once, and only if a shard has ever been recovered.
+/// What this node knows of the member that it was.
 #[derive(Debug, Default)]
-pub struct FormerReplicas(OnceLock<Epochs>);
+pub struct FormerReplicas {
+    member: OnceLock<MemberId>,
+    /// The quarantined log is read once, and only if a shard has ever been recovered.
+    epochs: OnceLock<Epochs>,
+}
 
 impl FormerReplicas {
+    /// This node's member ID before a repair that was pending at its start.
+    pub fn member(&self) -> Option<MemberId> {
+        self.member.get().copied()
+    }
+
+    pub(crate) fn set_member(&self, member: MemberId) {
+        self.member.get_or_init(|| member);
+    }
+
     /// Whether the shard was recovered after the last entry of this node's former replica. Without a readable log, that is assumed of
     /// every recovered shard.
     pub async fn is_replaced(&self, context: &ShardContext, shard: ShardId) -> bool {
@@ -36,12 +49,12 @@ impl FormerReplicas {
 
     /// `None` if the node had no replica of the shard.
     async fn former_epoch(&self, context: &ShardContext, shard: ShardId) -> Option<u64> {
-        let epochs = match self.0.get() {
+        let epochs = match self.epochs.get() {
             Some(epochs) => epochs,
             None => {
                 let store = Arc::clone(context.store());
                 let epochs = blocking(move || read_epochs(&store)).await;
-                self.0.get_or_init(|| epochs)
+                self.epochs.get_or_init(|| epochs)
             }
         };
         epochs.as_ref().map_or(Some(0), |epochs| epochs.get(&shard_group(shard)).copied())

@@ -94,6 +94,16 @@ fn a_repair_keeps_the_files_of_a_node_that_stores_some_shards() {
     assert_repair_keeps_files(&mut cluster, "abcde", 2);
 }
 
+/// The new member has never seen the record of its predecessor.
+#[test]
+fn a_repair_keeps_the_files_of_a_node_that_leads_the_metadata_at_once() {
+    let mut cluster = start(5, &format!("{CONFIG}{FACTOR_3}"));
+    await_placement(cluster.node(0), "abcde", 3);
+    fill(&cluster);
+    [0, 1, 3, 4].into_iter().for_each(|number| _ = cluster.node(number).ctl_ok(&["drain"]));
+    assert_repair_keeps_files(&mut cluster, "abcde", 2);
+}
+
 #[test]
 fn a_repair_keeps_the_files_of_a_node_in_a_zone() {
     let config = |zone| format!("{CONFIG}{FACTOR_3}node_tags.az = {zone}\nquorum_queue.member_placement_tag = az\n");

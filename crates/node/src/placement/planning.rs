@@ -104,7 +104,9 @@ pub(crate) fn changes(
 fn successors(shards: &Shards, members: &[MemberId]) -> BTreeMap<MemberId, MemberId> {
     let peers = shards.peers();
     let successor = |removed: MemberId| {
-        let name = peers.any_name(removed)?;
+        // A repaired node can lead the metadata without having seen the record of its former member.
+        let is_own = shards.former_replicas().member() == Some(removed);
+        let name = peers.any_name(if is_own { peers.me() } else { removed })?;
         let member = members.iter().find(|member| peers.member_name(**member).as_ref() == Some(&name))?;
         Some((removed, *member))
     };

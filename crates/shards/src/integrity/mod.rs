@@ -47,6 +47,7 @@ async fn finish_startup_repair(shards: Arc<Shards>, pending: PendingRepair) {
     let (membership, me) = (shards.membership(), shards.peers().me());
     let former = pending.former_node(&**shards.store().fs(), shards.store().dir()).map(MemberId::of);
     if let Some(former) = former {
+        shards.former_replicas().set_member(former);
         remove_former_member(&shards, former).await;
     }
     // The planner assigns shards to this node one by one, so it has all its roles before the first move too.
