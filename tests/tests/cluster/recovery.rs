@@ -561,6 +561,38 @@ fn a_recovered_node_does_not_stop_a_majority_that_kept_serving() {
 }
 
 #[test]
+fn two_recovered_nodes_do_not_stop_a_majority_that_kept_serving() {
+    const RECOVERED: [usize; 2] = [3, 4];
+    let mut cluster = crate::scaling::start(5, "");
+    eventually("all nodes have all data", || cluster.status(0).matches("has all data").count() == 5);
+    (0..5).for_each(|number| cluster.kill(number));
+    for number in RECOVERED {
+        assert_recovers(&cluster, data_dir(&cluster, number));
+        cluster.start_one(number);
+        cluster.stop(number);
+    }
+    (0..3).for_each(|number| cluster.begin_to_start(number));
+    (0..3).for_each(|number| cluster.start_one(number));
+    fill(cluster.node(0), "orders", "quorum", 3);
+    let await_refusals = |cluster: &Cluster, recovered: usize| {
+        let is_refusal = |line: &&str| line.contains("from before the recovery") && line.contains("node=\"a\"");
+        let refusals = || cluster.node(recovered).log().lines().filter(is_refusal).count();
+        let before = refusals();
+        eventually("the former member is refused", || refusals() >= before + 3);
+    };
+    cluster.start_one(RECOVERED[0]);
+    // The second node would refuse to start if the first one responded.
+    cluster.node(RECOVERED[0]).signal(Signal::STOP);
+    cluster.start_one(RECOVERED[1]);
+    cluster.node(RECOVERED[0]).signal(Signal::CONT);
+    RECOVERED.into_iter().for_each(|number| await_refusals(&cluster, number));
+
+    [1, 2].into_iter().for_each(|number| cluster.kill(number));
+    RECOVERED.into_iter().for_each(|number| await_refusals(&cluster, number));
+    assert!(cluster.node(0).ctl(&["ping"]).status.success(), "{}", cluster.node(0).log());
+}
+
+#[test]
 fn a_recovery_that_fails_on_a_corrupt_log_keeps_the_files_of_a_stream() {
     const COUNT: usize = 150;
     let mut cluster = Cluster::start_with("message_log.file_size = 1MiB\n");

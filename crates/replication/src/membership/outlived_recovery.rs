@@ -1,38 +1,44 @@
-//! Remembers the recovered cluster beside which this node has served with a majority.
+//! Remembers the recovered clusters beside which this node has served with a majority.
 //!
-//! Such a node can have confirmed messages that the recovered cluster lacks. Neither a restart nor a later loss of its majority may let
-//! that cluster dismiss it. A later recovery has another cluster ID, and dismisses the node as usual.
+//! Such a node can have confirmed messages that those clusters lack. Neither a restart nor a later loss of its majority may let
+//! them dismiss it. A later recovery has another cluster ID, and dismisses the node as usual.
 
 use bytes::Bytes;
+use cluster::MAX_MEMBERS;
 use cluster::formation::Id;
 use parking_lot::Mutex;
 use storage::Snapshots;
 
-/// The name of the snapshot. Its contents are the cluster ID.
+/// The name of the snapshot. Its contents are the cluster IDs, oldest first.
 const NAME: &str = "outlived-recovery";
+/// Each other member can have been recovered separately, and each failover drill adds an ID. Beyond this number, the oldest is dropped.
+const MAX_CLUSTERS: usize = 8 * MAX_MEMBERS;
 
 pub(super) struct OutlivedRecovery {
     snapshots: Snapshots,
-    cluster: Mutex<Option<Id>>,
+    clusters: Mutex<Vec<Id>>,
 }
 
 impl OutlivedRecovery {
     /// An unreadable record counts as missing. A dismissed node keeps its data.
     pub(super) fn load(snapshots: Snapshots) -> Self {
-        let cluster = snapshots.load(NAME).ok().flatten().and_then(|loaded| loaded.contents[..].try_into().ok());
-        Self { snapshots, cluster: Mutex::new(cluster) }
+        let clusters = snapshots.load(NAME).ok().flatten().map(|loaded| loaded.contents.as_chunks().0.to_vec());
+        Self { snapshots, clusters: Mutex::new(clusters.unwrap_or_default()) }
     }
 
     pub(super) fn is_of(&self, recovered: Id) -> bool {
-        *self.cluster.lock() == Some(recovered)
+        self.clusters.lock().contains(&recovered)
     }
 
     pub(super) fn record(&self, recovered: Id) {
-        let mut cluster = self.cluster.lock();
-        if cluster.replace(recovered) == Some(recovered) {
+        let mut clusters = self.clusters.lock();
+        if clusters.contains(&recovered) {
             return;
         }
-        let contents = [Bytes::copy_from_slice(&recovered)];
+        let surplus = (clusters.len() + 1).saturating_sub(MAX_CLUSTERS);
+        clusters.drain(..surplus);
+        clusters.push(recovered);
+        let contents = [Bytes::from(clusters.concat())];
         // The scrub repairs a corrupt generation from the other one.
         let store = || (0..2).try_for_each(|_| self.snapshots.store(NAME, &contents).map(drop));
         if let Err(error) = runtime::background::in_place(store) {
