@@ -12,12 +12,12 @@ use amq_protocol::types::AMQPValue;
 use stream_protocol::request::{Call, OffsetSpec};
 use warrenmq_tests::bytes::Options;
 use warrenmq_tests::clock::FakeClock;
-use warrenmq_tests::cluster::{Cluster, NAMES};
+use warrenmq_tests::cluster::{Cluster, NAMES, free_address};
 use warrenmq_tests::http::WITH_API;
 use warrenmq_tests::methods::{consume, qos, queue_declare, reject, table, text};
 use warrenmq_tests::mqtt::{self, Connect, Publish};
 use warrenmq_tests::stream::{StreamClient, WITH_STREAMS};
-use warrenmq_tests::{Http, Node, Setup, Wire, With, eventually};
+use warrenmq_tests::{Http, Node, Setup, Starting, Wire, With, eventually};
 
 /// The releases whose data is tried, oldest first.
 const RELEASES: [&str; 1] = ["7c1ad7d"];
@@ -636,6 +636,38 @@ fn the_records_of_a_loss_and_of_an_outlived_recovery_are_read() {
         eventually(text, || String::from_utf8_lossy(&cluster.node(2).ctl(&["problems"]).stdout).contains(text));
     }
     Wire::open(cluster.node(1)).has_ready("orders", 3);
+}
+
+/// Nodes `d` and `e` were each recovered, while `a`, `b` and `c` kept serving and confirmed three messages.
+#[test]
+fn the_record_of_two_outlived_recoveries_is_read() {
+    let names = ["a", "b", "c", "d", "e"];
+    let addresses = names.map(|_| free_address());
+    let peers: Vec<String> = names.iter().zip(addresses).map(|(name, address)| format!("{name}={address}")).collect();
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let secret = directory.path().join("secret");
+    fs::write(&secret, "the secret of a test cluster").expect("the file is written");
+    let begin = |number: usize| {
+        let mut setup = Setup::on(&directory.path().join(names[number]));
+        unpack("two-splits", names[number], &directory.path().join(names[number]));
+        let (listen, peers) = (addresses[number].to_string(), peers.join(","));
+        let words =
+            ["--node-name", names[number], "--cluster-listen", &listen, "--peers", &peers, "--cluster-secret-file"];
+        setup.arguments.extend(words.into_iter().map(Into::into).chain([secret.clone().into()]));
+        setup.config = Some("cluster.full_restart_timeout = 500\n".into());
+        Starting::begin(setup)
+    };
+    let first = begin(3).end().expect("the recovered node starts");
+    // The second node would refuse to start if the first one responded.
+    let second = first.freeze_while(|| begin(4).end().expect("the recovered node starts"));
+    let alone = begin(0);
+    for recovered in [&first, &second] {
+        eventually("node a is refused", || {
+            alone.has_ended() || recovered.log().matches("before the recovery").count() >= 3
+        });
+    }
+    let majority = [alone, begin(1), begin(2)].map(|node| node.end().expect("the node is not dismissed"));
+    Wire::open(&majority[0]).has_ready("orders", 3);
 }
 
 /// The snapshots have the former route of five dead letters. The logs have the readmission of node `c`.
