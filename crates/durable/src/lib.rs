@@ -55,8 +55,8 @@ pub use storage::pin_data_dir;
 pub use store::{
     HANDOVER, HANDOVER_INCOMPLETE, HISTORY, LAST_BACKUP, METADATA, Store, TRANSFER_DIRECTORY, TRUNCATED,
     abandon_repair, begin_leaving, cancel_leaving, complete_emptying, dismiss, dismissal, erase, for_each_entry,
-    forget_dismissal, give_up_wiped_identity, group_shard, has_grown, has_left_cluster, is_awaiting_nodes,
-    is_founded_on_empty_disk, is_leaving, is_repairing, is_unused, mark_awaiting_nodes, mark_founded_on_empty_disk,
-    mark_grown, mark_left_cluster, open_snapshots, reasons_to_keep_data, retire, retired_files, shard_group,
-    stored_node_id,
+    for_each_readable_entry, forget_dismissal, give_up_wiped_identity, group_shard, has_grown, has_left_cluster,
+    is_awaiting_nodes, is_founded_on_empty_disk, is_leaving, is_repairing, is_unused, mark_awaiting_nodes,
+    mark_founded_on_empty_disk, mark_grown, mark_left_cluster, open_snapshots, reasons_to_keep_data, retire,
+    retired_files, shard_group, stored_node_id,
 };

@@ -65,6 +65,38 @@ pub fn for_each_entry<E: From<StorageError>>(
     Ok(())
 }
 
+/// Reads the entries from `first` to `last`. `on_error` gets the error of each entry that cannot be read, and returns `Ok` to skip it.
+///
+/// # Errors
+/// What `on_error` returns.
+pub fn for_each_readable_entry(
+    log: &Log,
+    group: GroupId,
+    (first, last): (Index, Index),
+    mut on_error: impl FnMut(StorageError) -> Result<(), StorageError>,
+    mut take: impl FnMut(&StoredEntry),
+) -> Result<(), StorageError> {
+    let (mut next, mut max_bytes) = (first, READ_BYTES);
+    while next <= last {
+        match log.entries(group, next, max_bytes) {
+            Ok(entries) if entries.is_empty() => break,
+            Ok(entries) => {
+                for stored in entries.iter().take_while(|stored| stored.index <= last) {
+                    next = stored.index.next();
+                    take(stored);
+                }
+            }
+            // One corrupt entry fails the whole read, so the remaining ones are read singly.
+            Err(_) if max_bytes > 0 => max_bytes = 0,
+            Err(error) => {
+                on_error(error)?;
+                next = next.next();
+            }
+        }
+    }
+    Ok(())
+}
+
 /// The open data directory.
 pub struct Store {
     log: Log,

@@ -450,9 +450,7 @@ impl ReplicatedMetadata {
             GroupEvent::Lease => {}
             GroupEvent::Superseded { first, last } => {
                 let shards = Arc::clone(&self.shards);
-                shards::discarded::save(&self.shards, METADATA, move |store| {
-                    discarded::write_backup(store, shards.directory(), first, last)
-                });
+                shards::discarded::save(&self.shards, METADATA, move |_| discarded::write_backup(&shards, first, last));
             }
             GroupEvent::Failed(fault) => {
                 tracing::debug!(%fault, "metadata store stopped on this node");

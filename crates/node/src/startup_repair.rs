@@ -26,6 +26,8 @@ const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const NEW_LOG_FILES: u64 = 4;
 /// The files that remain of a pruned log: the corrupt one and the newest one.
 const PRUNED_LOG_FILES: u64 = 2;
+/// The log retries a bad block for ten seconds. After this many entries, the repair saves a shard's messages only up to the next one.
+const MAX_ENTRIES_IN_BAD_BLOCKS: u32 = 6;
 
 /// Prepares the data directory for another start. Waits up to `timeout` for the other nodes, and blocks on the disk.
 /// Returns `false`, and changes nothing, if the node has no peers or its operator has chosen another remedy.
@@ -141,9 +143,18 @@ fn include_snapshots(dir: &Path, ends: &mut LogEnds, is_log_intact: bool) -> boo
 
 /// Saves the messages that follow the last known commit in these groups, as a node with an intact log would.
 fn save_superseded_messages(dir: &Path, log: &Log, ends: &LogEnds, groups: &[GroupId]) -> Result<(), StorageError> {
+    let mut bad_entries = 0;
     for (&group, end) in ends.iter().filter(|(group, _)| **group != durable::METADATA && groups.contains(group)) {
-        let (first, last) = (Index(end.committed.index).next(), Index(end.last.index));
-        match shards::discarded::write_messages(&DiskFs, dir, log, group, first, last) {
+        let range = (Index(end.committed.index).next(), Index(end.last.index));
+        let skip = |error: StorageError| {
+            bad_entries += u32::from(error.is_refusal());
+            if error.damage().is_none() || error.is_refusal() && bad_entries > MAX_ENTRIES_IN_BAD_BLOCKS {
+                return Err(error);
+            }
+            tracing::warn!(%error, "skipped unreadable messages while saving a queue to a file");
+            Ok(())
+        };
+        match shards::discarded::write_messages(&DiskFs, dir, log, group, range, skip) {
             Err(error) if error.damage().is_some() => {
                 tracing::warn!(%error, "cannot read messages that the cluster lacks")
             }

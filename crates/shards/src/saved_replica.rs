@@ -12,8 +12,10 @@ use storage::{Index, StorageError};
 use topology::ShardId;
 
 use crate::context::{ShardContext, blocking};
-use crate::discarded::queue_files::{QueueFiles, directory_bytes, name_of, or_empty};
-use crate::discarded::{DIRECTORY, Files, OMITTED_EXTENSION, RETRY_INTERVAL, message_file, read, write_file};
+use crate::discarded::queue_files::{QueueFiles, directory_bytes, name_of};
+use crate::discarded::{
+    DIRECTORY, Files, OMITTED_EXTENSION, RETRY_INTERVAL, message_file, read, skip_if_lost, write_file,
+};
 use crate::shards::Shards;
 
 /// Writes one file for each queue and stream of a fenced replica. Returns `false` if the attempt must be repeated.
@@ -48,11 +50,8 @@ fn write_queues(
     let Some(status) = store.log().status(group) else { return Ok(()) };
     let term = store.log().term(group, status.last).unwrap_or(status.compacted.1).0;
     // A follower does not know which of its last entries were committed.
-    let (mut tail, mut next) = (Files::new(), applied.max(status.compacted.0).next());
-    while next <= status.last {
-        or_empty(context, read(store.log(), group, &mut next, status.last, &mut tail))?;
-        next = next.next();
-    }
+    let (mut tail, unapplied) = (Files::new(), (applied.max(status.compacted.0).next(), status.last));
+    read(store.log(), group, unapplied, |error| skip_if_lost(context, error), &mut tail)?;
     // The metadata can lack a queue, because a restore has replaced it since the recovery.
     let mut queues: Vec<QueueId> = captured.keys().chain(tail.keys().map(|(queue, _)| queue)).copied().collect();
     queues.sort_by_key(|queue| (queue.is_stream(), *queue));

@@ -8,10 +8,11 @@ use amq_protocol::protocol::BasicProperties;
 use amq_protocol::types::{AMQPValue, FieldTable};
 use rustix::process::Signal;
 use warrenmq_tests::cluster::Cluster;
+use warrenmq_tests::disk_faults::DiskFaults;
 use warrenmq_tests::methods::{publish, queue_declare, table};
 use warrenmq_tests::mqtt::{self, Connect, Publish};
 use warrenmq_tests::node::binary;
-use warrenmq_tests::{Node, Wire, With, eventually};
+use warrenmq_tests::{Node, Wire, With, eventually, eventually_within};
 
 use crate::catch_up_and_repair::{CONFIG, await_compaction, files, flip, newest_log_file};
 
@@ -120,4 +121,77 @@ fn a_late_node_with_a_corrupt_log_saves_its_messages_before_the_repair() {
     assert!(cluster.node(late).data_dir().join("quarantine-1").exists());
     restore(cluster.node(late), ".json", &["--queue", "q"]);
     assert_eq!(Wire::open(cluster.node(late)).take_text("q").as_deref(), Some("late message"));
+}
+
+/// More than two log files.
+const LARGE_MESSAGES: usize = 12;
+
+fn large_body(number: usize) -> String {
+    format!("<large {number}>{}", ".".repeat(250_000))
+}
+
+/// A stopped cluster in which only node a has the large messages. It is `None` if that node lost its leadership too early.
+fn try_stop_with_large_unreplicated_entries(faults: &DiskFaults) -> Option<Cluster> {
+    let config = format!("{}cluster.election_timeout = 3000\n", CONFIG.replace("budget = 2MiB", "budget = 1GiB"));
+    let mut cluster = Cluster::start_as(&config, |_, setup| faults.attach(setup));
+    cluster.is_whole();
+    let node = cluster.node(0);
+    let mut clients: Vec<Wire> = (0..LARGE_MESSAGES).map(|_| Wire::open(node)).collect();
+    clients.iter_mut().for_each(|client| _ = client.call(queue_declare("q").with(|m| m.durable = true)));
+    eventually("the node leads the queue", || node.ctl(&["transfer_leadership", "q", "a"]).status.success());
+    (1..3).for_each(|number| cluster.node(number).signal(Signal::STOP));
+    clients.iter_mut().enumerate().for_each(|(number, client)| _ = client.publish("", "q", large_body(number)));
+    let (deadline, mut is_written) = (Instant::now() + STEP_DOWN_TIMEOUT, false);
+    eventually("the node writes the entries or steps down", || {
+        let logs = files(&node.data_dir().join("log"), ".log").into_iter().filter_map(|path| fs::read(path).ok());
+        is_written = logs.map(|bytes| large_messages_in(&bytes).len()).sum::<usize>() == LARGE_MESSAGES;
+        is_written || Instant::now() > deadline
+    });
+    (0..3).for_each(|number| cluster.kill(number));
+    is_written.then_some(cluster)
+}
+
+/// The offsets of the large messages in a file.
+fn large_messages_in(bytes: &[u8]) -> Vec<u64> {
+    let starts = (0..bytes.len()).filter(|at| bytes[*at] == b'<' && bytes[*at..].starts_with(b"<large "));
+    starts.map(|at| at as u64).collect()
+}
+
+/// The start reads only the newest log file, so the node finds the corruption when it saves the entries.
+fn assert_saves_around_corruption(is_bad_block: bool) {
+    let Some(mut faults) = DiskFaults::new() else { return };
+    let mut cluster = (0..5).find_map(|_| try_stop_with_large_unreplicated_entries(&faults)).expect("a stable leader");
+    cluster.begin_to_start(1);
+    [2, 1].into_iter().for_each(|number| cluster.start_one(number));
+    let dir = cluster.setup(0).data_dir.clone().expect("each node has its own");
+    let logs = files(&dir.join("log"), ".log");
+    let offsets = large_messages_in(&fs::read(&logs[0]).expect("the file exists"));
+    let offset = offsets.last().expect("the oldest file has messages") + 100_000;
+    if is_bad_block {
+        faults.add_bad_block(&logs[0], offset)
+    } else {
+        flip(&logs[0], offset)
+    }
+
+    cluster.start_one(0);
+    let node = cluster.node(0);
+    if is_bad_block {
+        eventually_within(Duration::from_secs(90), "the node waits", || node.log().contains("cannot save data"));
+        node.ctl(&["scrub", "--accept-loss", "--timeout", "1"]);
+    }
+    eventually_within(Duration::from_secs(120), "all nodes have all data", || {
+        cluster.status(1).matches("has all data").count() == 3
+    });
+    let saved = files(&dir.join("discarded"), ".json").into_iter().map(|path| fs::read(path).expect("the file exists"));
+    assert_eq!(saved.map(|bytes| large_messages_in(&bytes).len()).sum::<usize>(), LARGE_MESSAGES - 1);
+}
+
+#[test]
+fn a_late_node_skips_a_corrupt_entry_and_saves_the_others() {
+    assert_saves_around_corruption(false);
+}
+
+#[test]
+fn a_late_node_skips_an_entry_in_a_bad_block_when_the_loss_is_accepted() {
+    assert_saves_around_corruption(true);
 }

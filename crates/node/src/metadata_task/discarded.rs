@@ -7,11 +7,12 @@ use std::collections::BTreeMap;
 
 use backup::definitions::{PAUSED, PREVIOUS_ARGUMENTS};
 use backup::{Manifest, RetainedMessage};
-use durable::{METADATA, Store};
+use durable::METADATA;
 use metadata::mqtt::{MqttOp, Retained};
 use metadata::{AdminOp, Binding, CLUSTER_NAME, Change, ClusterOp, Directory, Op, PLACE_BITS, VHOST_MAKER};
 use queue::QueueId;
 use serde_json::{Map, Value, json};
+use shards::ShardContext;
 use storage::{Index, StorageError};
 use topology::auth::{HashAlgorithm, PasswordHash};
 use topology::policy::POLICY;
@@ -33,20 +34,15 @@ pub fn retained_for_backup(vhost: &str, topic: &str, retained: &Retained) -> Ret
 }
 
 /// Writes the backup, unless the entries add nothing durable.
-pub(super) fn write_backup(
-    store: &Store,
-    directory: &Directory,
-    first: Index,
-    last: Index,
-) -> Result<(), StorageError> {
-    let mut additions = Additions::default();
-    durable::for_each_entry(store.log(), METADATA, Index(first.0 - 1), last, |entry| {
-        if entry.tag == cluster::PROPOSED_TAG && entry.index <= last {
+pub(super) fn write_backup(context: &ShardContext, first: Index, last: Index) -> Result<(), StorageError> {
+    let (store, directory, mut additions) = (context.store(), context.directory(), Additions::default());
+    let on_error = |error| shards::discarded::skip_if_lost(context, error);
+    durable::for_each_readable_entry(store.log(), METADATA, (first, last), on_error, |entry| {
+        if entry.tag == cluster::PROPOSED_TAG {
             for (place, (.., change)) in (0..).zip(Items::new(&entry.payload).into_iter().flatten().flatten()) {
                 additions.apply(&change, QueueId(entry.index.0 << PLACE_BITS | place), directory);
             }
         }
-        Ok::<(), StorageError>(())
     })?;
     for (queue, (vhost, name)) in &additions.queues {
         shards::discarded::write_name(store, *queue, vhost, name)?;

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use durable::entry::{self, LogOp};
-use durable::{Store, for_each_entry, message_to_exact_json, message_to_json};
+use durable::{Store, for_each_readable_entry, message_to_exact_json, message_to_json};
 use queue::{Message, QueueId};
 use runtime::background;
 use serde_json::{Map, Value};
@@ -22,6 +22,7 @@ use stream::{Entry, Record};
 use tokio::runtime::Handle;
 
 use self::file::PendingFile;
+use self::queue_files::or_empty;
 use crate::context::ShardContext;
 use crate::streams::convert;
 
@@ -111,45 +112,55 @@ pub fn save(
 }
 
 /// Saves the messages of these entries of a shard.
-pub(crate) fn save_messages(context: &ShardContext, group: GroupId, first: Index, last: Index) {
-    save(context, group, move |store| write_messages(&**store.fs(), store.dir(), store.log(), group, first, last));
+pub(crate) fn save_messages(context: &Arc<ShardContext>, group: GroupId, first: Index, last: Index) {
+    let shared = Arc::clone(context);
+    save(context, group, move |store| {
+        let on_error = |error| skip_if_lost(&shared, error);
+        write_messages(&**store.fs(), store.dir(), store.log(), group, (first, last), on_error)
+    });
 }
 
-/// Writes the messages of these entries of a shard to one file for each queue.
+/// Accepts the loss of a corrupt log entry. No other node has an entry that is about to be replaced, so no repair can help.
 ///
 /// # Errors
-/// The log cannot be read, or a file cannot be written.
+/// The error can be transient. That applies to a bad block until `scrub --accept-loss`.
+pub fn skip_if_lost(context: &ShardContext, error: StorageError) -> Result<(), StorageError> {
+    or_empty(context, Err(error))
+}
+
+/// Writes the messages of a range of a shard's entries to one file for each queue. `on_error` decides whether an unreadable entry is skipped.
+///
+/// # Errors
+/// An entry was not skipped, and the files end before it; or a file cannot be written.
 pub fn write_messages(
     fs: &dyn FileSystem,
     data_dir: &Path,
     log: &Log,
     group: GroupId,
-    first: Index,
-    last: Index,
+    (first, last): (Index, Index),
+    on_error: impl FnMut(StorageError) -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {
     let term = log.term(group, first).map_or(0, |term| term.0);
-    let (mut files, mut next) = (Files::new(), first);
-    read(log, group, &mut next, last, &mut files)?;
+    let mut files = Files::new();
+    let result = read(log, group, (first, last), on_error, &mut files);
     for ((queue, is_compressed), lines) in files {
         let name = message_file(&format!("queue-{}-{term}-{}", queue.0, first.0), is_compressed);
         let path = write_atomically(fs, data_dir, &name, lines.iter().map(Line::encode))?;
         tracing::warn!(file = %path.display(), messages = lines.len(), "saved messages that the cluster lacks");
     }
-    Ok(())
+    result
 }
 
-/// Adds the messages of the entries from `next` to `last`. After an error, `next` is the first entry that was not read.
+/// Adds the messages of a range of entries.
 pub(crate) fn read(
     log: &Log,
     group: GroupId,
-    next: &mut Index,
-    last: Index,
+    range: (Index, Index),
+    on_error: impl FnMut(StorageError) -> Result<(), StorageError>,
     files: &mut Files,
 ) -> Result<(), StorageError> {
-    for_each_entry(log, group, Index(next.0 - 1), last, |stored| {
-        *next = stored.index.next();
-        let decoded = entry::decode(&stored.payload).filter(|_| stored.index <= last);
-        for op in decoded.map(|decoded| decoded.ops).unwrap_or_default() {
+    for_each_readable_entry(log, group, range, on_error, |stored| {
+        for op in entry::decode(&stored.payload).map(|decoded| decoded.ops).unwrap_or_default() {
             let LogOp::Enqueue { targets, message, .. } = op else { continue };
             let Some(message) = message.resolve(std::slice::from_ref(&stored.payload)) else { continue };
             for &queue in targets.as_slice() {
@@ -158,7 +169,6 @@ pub(crate) fn read(
                 }
             }
         }
-        Ok(())
     })
 }
 
