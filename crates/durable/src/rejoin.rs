@@ -202,7 +202,7 @@ impl PendingRepair {
     pub fn open_quarantined_log(&self, fs: &Arc<dyn FileSystem>, dir: &Path) -> Option<Log> {
         let quarantine = quarantine_path(dir, self.quarantine);
         let identity = Identity::load(&**fs, &quarantine).ok()??;
-        // The options apply only to writes, and to spare files, which a quarantine does not have.
+        // The options apply only to writes.
         let opened = Log::open_read_only(Arc::clone(fs), &quarantine.join("log"), identity, LogOptions::default());
         opened.ok().map(|(log, _)| log)
     }

@@ -10,9 +10,9 @@ use warrenmq_tests::disk::SmallDisk;
 use warrenmq_tests::disk_faults::DiskFaults;
 use warrenmq_tests::methods::{ack, consume, exchange_declare, publish, qos, queue_declare, table, text};
 use warrenmq_tests::wire::Next;
-use warrenmq_tests::{Node, Setup, Wire, With, eventually};
+use warrenmq_tests::{Node, Setup, Starting, Wire, With, eventually};
 
-use crate::catch_up_and_repair::{CONFIG, await_compaction, body, declare, files, scrub};
+use crate::catch_up_and_repair::{CONFIG, await_compaction, body, declare, files, flip, newest_log_file, scrub};
 use crate::one_history::last_words;
 
 const TINY_LOG: &str = "message_log.file_size = 1MiB\nmessage_log.direct_io = false\ndisk_free_limit.absolute = 1MB\n\
@@ -453,4 +453,26 @@ fn a_purge_overtakes_entries_that_the_logs_of_a_majority_refuse() {
     cluster.node(1).ctl_ok(&["purge_queue", "queue", "--timeout", "30"]);
     [&first, &second].into_iter().for_each(SmallDisk::empty);
     publishers.iter_mut().for_each(|c| _ = c.expect::<tx::CommitOk>());
+}
+
+#[test]
+fn the_first_start_repairs_a_corrupt_log_on_a_full_disk() {
+    let Some(disk) = SmallDisk::mount(40) else { return };
+    let mut cluster = Cluster::start_as(TINY_LOG, |number, setup| {
+        if number == 0 {
+            setup.data_dir = Some(disk.data_dir());
+        }
+    });
+    declare(cluster.node(0));
+    fill_one(cluster.node(0), "queue", 0..100, body);
+    cluster.is_whole();
+    cluster.stop(0);
+    flip(&newest_log_file(&disk.data_dir()), 20);
+    disk.fill(0);
+    let starting = Starting::begin(cluster.setup(0).clone());
+    eventually("the node quarantines its log", || {
+        starting.has_ended() || disk.data_dir().join("quarantine-1").exists()
+    });
+    disk.empty();
+    Wire::open(&starting.end().expect("the node starts")).has_ready("queue", 100);
 }

@@ -143,7 +143,16 @@ impl Pool {
                 _ => crate::remove_obsolete(&*fs, &path).map_err(StorageError::io("remove", &path))?,
             }
         }
-        Ok(Pool {
+        Ok(Pool::with(fs, dir, options, waiting))
+    }
+
+    /// A pool for a log that is only read. It leaves the spare files closed, so that their deletion frees their space.
+    pub(crate) fn empty(fs: Arc<dyn FileSystem>, dir: &Path, options: LogOptions) -> Pool {
+        Pool::with(fs, dir, options, Waiting::default())
+    }
+
+    fn with(fs: Arc<dyn FileSystem>, dir: &Path, options: LogOptions, waiting: Waiting) -> Pool {
+        Pool {
             fs,
             dir: dir.to_path_buf(),
             options,
@@ -154,7 +163,7 @@ impl Pool {
             written: AtomicU64::new(0),
             transit_bytes: AtomicU64::new(0),
             waiting: Mutex::new(waiting),
-        })
+        }
     }
 
     /// Whether there is no file for ordinary submissions, and no space to make one.

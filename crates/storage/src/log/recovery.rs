@@ -157,7 +157,7 @@ impl Log {
     ) -> Result<(Log, bool), StorageError> {
         let options = LogOptions { accept_damage: true, verify: Verify::Newest, ..options };
         fs.create_dir(dir).map_err(StorageError::io("create", dir))?;
-        let pool = Pool::open(fs.clone(), dir, options.clone())?;
+        let pool = Pool::empty(fs.clone(), dir, options.clone());
         let mut recovery = Recovery { is_read_only: true, ..Recovery::new(&*fs, dir, &pool, identity, &options)? };
         recovery.read_all()?;
         recovery.check_newest_file()?;
