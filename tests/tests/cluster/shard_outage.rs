@@ -8,7 +8,7 @@ use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::methods::{queue_declare, table, text};
 use warrenmq_tests::{Node, Wire, With, eventually, eventually_within};
 
-use crate::scaling::{FACTOR_3, QUEUES, await_placement, leader_of, names, number_of, shards, start};
+use crate::scaling::{FACTOR_3, QUEUES, await_placement, leader_of, names, number_of, publish_to_all, shards, start};
 
 fn declare(node: &Node, name: &str, expiry: Duration) {
     let expiry = AMQPValue::LongLongInt(expiry.as_millis().try_into().expect("a short duration"));
@@ -90,4 +90,18 @@ fn the_expiry_of_a_queue_starts_again_after_the_recovery_of_its_shard() {
     }
     // The grace period after an outage is 30 seconds.
     outage.assert_queues_outlast(Duration::from_secs(34));
+}
+
+#[test]
+fn no_new_queue_goes_to_a_shard_whose_leader_has_just_lost_its_followers() {
+    let mut cluster = start(5, FACTOR_3);
+    let placed = await_placement(cluster.node(0), "abcde", 3);
+    let mut lost: Vec<usize> = names(&placed[0]["replicas"]).into_iter().map(number_of).collect();
+    let observer = (0..5).find(|node| !lost.contains(node)).expect("two nodes have no replica");
+    lost.retain(|node| Some(*node) != leader_of(&placed[0]));
+    let disconnects = |cluster: &Cluster| cluster.node(observer).log().matches("node down").count();
+    let before = disconnects(&cluster);
+    lost.iter().for_each(|node| cluster.kill(*node));
+    eventually("the node has noticed both failures", || disconnects(&cluster) >= before + 2);
+    publish_to_all(cluster.node(observer), 2 * QUEUES, "confirmed");
 }

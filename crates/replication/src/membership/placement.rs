@@ -249,14 +249,29 @@ impl Membership {
         let is_led =
             |shard| self.peers.had_time_to_connect() && self.groups.leader(shard).is_some() && is_available(shard);
         let all = || self.groups.table().shard_ids().collect();
-        self.select_shards(is_led).or_else(|| self.select_shards(is_available)).unwrap_or_else(all)
+        let reaches_majority = self.majority_check();
+        self.select_shards(|shard| is_led(shard) && reaches_majority(shard))
+            .or_else(|| self.select_shards(|shard| is_available(shard) && reaches_majority(shard)))
+            .or_else(|| self.select_shards(is_available))
+            .unwrap_or_else(all)
+    }
+
+    /// Tells whether this node is connected to a majority of a shard's voters. A leader remains known for seconds after it has lost them.
+    fn majority_check(&self) -> impl Fn(ShardId) -> bool {
+        let connected = self.peers.connected();
+        let is_reachable = move |member| member == self.peers.me() || connected.contains(&member);
+        let reaches_all = self.peers.members().into_iter().chain(self.peers.leaving()).all(&is_reachable);
+        move |shard| reaches_all || self.configuration(shard_group(shard)).quorum(&is_reachable)
     }
 
     /// Chooses the durable shard for a new queue.
     pub fn shard_for_new_queue(&self, locator: LeaderLocator) -> ShardId {
         let (table, available) = (self.groups.table(), || self.shards_for_new_queues());
+        let reaches_majority = self.majority_check();
         let leads = |shard| {
-            self.groups.status(shard).is_some_and(|view| view.leading) && !self.needs_frozen_disk(shard_group(shard))
+            self.groups.status(shard).is_some_and(|view| view.leading)
+                && !self.needs_frozen_disk(shard_group(shard))
+                && reaches_majority(shard)
         };
         table.assign_queue(self.peers.now(), || match locator {
             LeaderLocator::ClientLocal => table.next_in_turn(&self.select_shards(leads).unwrap_or_else(available)),
