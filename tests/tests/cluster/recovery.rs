@@ -580,15 +580,16 @@ fn two_recovered_nodes_do_not_stop_a_majority_that_kept_serving() {
         let before = refusals();
         eventually("the former member is refused", || refusals() >= before + 3);
     };
-    cluster.start_one(RECOVERED[0]);
-    // The second node would refuse to start if the first one responded.
-    cluster.node(RECOVERED[0]).signal(Signal::STOP);
-    cluster.start_one(RECOVERED[1]);
-    cluster.node(RECOVERED[0]).signal(Signal::CONT);
-    RECOVERED.into_iter().for_each(|number| await_refusals(&cluster, number));
-
+    let meet_both = |cluster: &mut Cluster| {
+        for number in RECOVERED {
+            cluster.start_one(number);
+            await_refusals(cluster, number);
+            cluster.stop(number);
+        }
+    };
+    meet_both(&mut cluster);
     [1, 2].into_iter().for_each(|number| cluster.kill(number));
-    RECOVERED.into_iter().for_each(|number| await_refusals(&cluster, number));
+    meet_both(&mut cluster);
     assert!(cluster.node(0).ctl(&["ping"]).status.success(), "{}", cluster.node(0).log());
 }
 

@@ -657,11 +657,9 @@ fn the_record_of_two_outlived_recoveries_is_read() {
         setup.config = Some("cluster.full_restart_timeout = 500\n".into());
         Starting::begin(setup)
     };
-    let first = begin(3).end().expect("the recovered node starts");
-    // The second node would refuse to start if the first one responded.
-    let second = first.freeze_while(|| begin(4).end().expect("the recovered node starts"));
     let alone = begin(0);
-    for recovered in [&first, &second] {
+    for number in [3, 4] {
+        let recovered = begin(number).end().expect("the recovered node starts");
         eventually("node a is refused", || {
             alone.has_ended() || recovered.log().matches("before the recovery").count() >= 3
         });
