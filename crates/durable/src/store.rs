@@ -76,9 +76,9 @@ pub fn for_each_readable_entry(
     mut on_error: impl FnMut(StorageError) -> Result<(), StorageError>,
     mut take: impl FnMut(&StoredEntry),
 ) -> Result<(), StorageError> {
-    let (mut next, mut max_bytes) = (first, READ_BYTES);
+    let mut next = first;
     while next <= last {
-        match log.entries(group, next, max_bytes) {
+        match log.intact_entries(group, next, READ_BYTES) {
             Ok(entries) if entries.is_empty() => break,
             Ok(entries) => {
                 for stored in entries.iter().take_while(|stored| stored.index <= last) {
@@ -86,8 +86,6 @@ pub fn for_each_readable_entry(
                     take(stored);
                 }
             }
-            // One corrupt entry fails the whole read, so the remaining ones are read singly.
-            Err(_) if max_bytes > 0 => max_bytes = 0,
             Err(error) => {
                 on_error(error)?;
                 next = next.next();

@@ -26,6 +26,8 @@ const IDLE_TIME: Duration = Duration::from_secs(1);
 const RECHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The delay before entries that were unreadable are requested again.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How long a leader waits for the followers that already have a corrupt entry to commit it.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The rate limit that all groups of a node share.
 pub(super) struct CatchUpLimit {
@@ -130,10 +132,9 @@ impl Groups {
             }
             tokio::time::sleep(delay.min(RECHECK_INTERVAL)).await;
         };
-        background::run(move || match self.log.entries(group, from, max_bytes) {
-            // The log retires a corrupt file, and the follower then receives a snapshot instead.
+        background::run(move || match self.log.intact_entries(group, from, max_bytes) {
             Err(error) if error.is_refusal() || matches!(error, StorageError::Damaged(_)) => {
-                self.retry_later(group, from, &error);
+                self.retry_later(group, from, error);
             }
             entries => {
                 if followers > 0 {
@@ -168,13 +169,30 @@ impl Groups {
         }
     }
 
-    /// Reports an empty read after a delay. The group repeats the request if it still needs the entries.
-    fn retry_later(self: Arc<Self>, group: GroupId, from: Index, error: &StorageError) {
+    /// Reports an empty read after a delay. The group repeats the request if it still needs the entries. The log retires a corrupt file,
+    /// and the follower then receives a snapshot instead.
+    ///
+    /// No snapshot covers an uncommitted entry, and no later entry can be committed without it. If such an entry is corrupt, the group
+    /// fails on this node, which then repairs itself from the others.
+    fn retry_later(self: Arc<Self>, group: GroupId, from: Index, error: StorageError) {
         tracing::debug!(%group, %error, "Raft entries for another node are temporarily unreadable");
         let runtime = self.runtime.clone();
         runtime.spawn(async move {
-            tokio::time::sleep(RETRY_DELAY).await;
-            self.with_node(|node, _| node.fetched(group, from, Ok(Vec::new())));
+            let blocked_term = || {
+                let view =
+                    self.view(group).filter(|view| view.leader == Some(self.peers.me()) && from > view.committed);
+                view.filter(|_| error.damage().is_some()).map(|view| view.term)
+            };
+            let (term, deadline) = (blocked_term(), self.peers.now() + self.peers.timeouts().scale(COMMIT_TIMEOUT));
+            let result = loop {
+                tokio::time::sleep(RETRY_DELAY).await;
+                if term.is_none() || blocked_term() != term {
+                    break Ok(Vec::new());
+                } else if self.peers.now() >= deadline {
+                    break Err(error.clone());
+                }
+            };
+            self.with_node(|node, _| node.fetched(group, from, result));
         });
     }
 }

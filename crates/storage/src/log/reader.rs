@@ -140,6 +140,29 @@ impl Log {
     /// # Errors
     /// `Gone` if the index is compacted; `Damaged` if a checksum does not fit.
     pub fn entries(&self, group: GroupId, from: Index, max_bytes: u64) -> Result<Vec<StoredEntry>, StorageError> {
+        self.read_entries(group, from, max_bytes, false)
+    }
+
+    /// Like [`Self::entries`], but the result ends before an entry that cannot be read.
+    ///
+    /// # Errors
+    /// The entry at `from` cannot be read.
+    pub fn intact_entries(
+        &self,
+        group: GroupId,
+        from: Index,
+        max_bytes: u64,
+    ) -> Result<Vec<StoredEntry>, StorageError> {
+        self.read_entries(group, from, max_bytes, true)
+    }
+
+    fn read_entries(
+        &self,
+        group: GroupId,
+        from: Index,
+        max_bytes: u64,
+        ends_at_error: bool,
+    ) -> Result<Vec<StoredEntry>, StorageError> {
         let mut found: Vec<StoredEntry> = Vec::new();
         let (mut bytes, mut waits_until) = (0, None);
         let mut next = from;
@@ -202,6 +225,7 @@ impl Log {
                 next <= until
             });
             match walked.and(damaged.map_or(Ok(()), Err)) {
+                Err(_) if ends_at_error && !found.is_empty() => return Ok(found),
                 Err(error) if may_be_transient(&error) && waits_until.is_none_or(|until| Instant::now() < until) => {
                     if waits_until.is_none() {
                         tracing::warn!(%group, %error, "write-ahead log entries are temporarily unreadable; retrying");
@@ -212,7 +236,7 @@ impl Log {
                 }
                 walked => walked?,
             }
-            if full {
+            if full || ends_at_error && next <= until && !found.is_empty() {
                 return Ok(found);
             }
             if next <= until {
