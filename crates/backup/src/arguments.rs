@@ -77,6 +77,9 @@ pub struct RestoreArgs {
     /// What to do with a queue or stream that already has messages [default: fail; append for JSON input]
     #[arg(long, value_name = "ACTION")]
     pub(crate) if_exists: Option<IfExists>,
+    /// For JSON input with the messages of several queues: import only those of the queue with this ID
+    #[arg(long, value_name = "NUMBER")]
+    pub(crate) source_queue: Option<u64>,
     /// Also import the messages that `salvage` marked as damaged
     #[arg(long)]
     pub(crate) include_damaged: bool,

@@ -66,10 +66,11 @@ impl JsonLines {
         Self { file, path: path.into() }
     }
 
-    /// Converts the messages to blocks for queue 0.
+    /// Converts the messages to blocks for queue 0. With a `source_queue`, it skips the lines that do not list that queue.
     pub(crate) fn read(
         &self,
         includes_damaged: bool,
+        source_queue: Option<u64>,
         mut send: impl FnMut(&Header, &[u8]) -> std::io::Result<()>,
     ) -> anyhow::Result<Summary> {
         (&self.file).rewind()?;
@@ -82,6 +83,9 @@ impl JsonLines {
                 break;
             }
             let Some(line) = parse(&text).with_context(place)? else { continue };
+            if source_queue.is_some_and(|queue| line.queues.as_ref().is_none_or(|queues| !queues.contains(&queue))) {
+                continue;
+            }
             summary.damaged += u64::from(line.damaged);
             if line.damaged && !includes_damaged {
                 continue;

@@ -28,6 +28,9 @@ type Send<'a> = &'a mut dyn FnMut(&Header, &[u8]) -> io::Result<()>;
 /// The input is invalid or conflicts with the node's queues, and nothing has changed; or the restore is incomplete.
 pub fn run(args: &RestoreArgs, connect: Connect, is_delayed: fn(&[u8]) -> bool) -> anyhow::Result<()> {
     match Source::open(&args.from)? {
+        Source::Backup(_) if args.source_queue.is_some() => {
+            bail!("--source-queue applies only to JSON input; select the queues of a backup with --queue")
+        }
         Source::Backup(backup) => restore_backup(args, connect, &backup),
         Source::Json(lines) => import_json(args, connect, &lines, is_delayed),
     }
@@ -199,7 +202,7 @@ fn import_json(
     let if_exists = args.if_exists.unwrap_or(IfExists::Append);
     ensure!(if_exists != IfExists::Replace, "JSON input has no queue definition, so it cannot replace a queue");
     let (mut largest_block, mut block_bytes, mut has_ordinary_messages) = (0, 0, false);
-    let summary = lines.read(args.include_damaged, |header, block| {
+    let summary = lines.read(args.include_damaged, args.source_queue, |header, block| {
         block_bytes += u64::from(header.length);
         has_ordinary_messages = has_ordinary_messages || !is_delayed(block);
         largest_block = largest_block.max(header.length);
@@ -207,8 +210,11 @@ fn import_json(
     })?;
     ensure!(
         summary.common_queues.is_none_or(|queues| !queues.is_empty()),
-        "the file has messages of several queues; extract one with `warrenmq salvage --json --queue NUMBER`"
+        "the file has messages of several queues; select one with --source-queue NUMBER"
     );
+    if let Some(queue) = args.source_queue.filter(|_| summary.messages + summary.damaged == 0) {
+        bail!("the file has no message of the queue with the ID {queue}");
+    }
     if summary.damaged > 0 && !args.include_damaged {
         report(&format!(
             "skipped {} messages that are marked as damaged; --include-damaged imports them",
@@ -234,7 +240,7 @@ fn import_json(
         has_ordinary_messages,
     };
     transfer(args, connect, &plan, |accepted, send| {
-        if accepted.is_empty() { Ok(()) } else { lines.read(args.include_damaged, send).map(drop) }
+        if accepted.is_empty() { Ok(()) } else { lines.read(args.include_damaged, args.source_queue, send).map(drop) }
     })
 }
 

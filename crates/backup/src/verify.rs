@@ -19,7 +19,7 @@ pub(crate) fn run(path: &Path, as_json: bool) -> anyhow::Result<()> {
     let (contents, text) = match Source::open(path)? {
         Source::Backup(backup) => list(&backup)?,
         Source::Json(lines) => {
-            let summary = lines.read(true, |_, _| Ok(()))?;
+            let summary = lines.read(true, None, |_, _| Ok(()))?;
             let (messages, bytes, damaged) = (summary.messages, summary.body_bytes, summary.damaged);
             let text = format!(
                 "The file has {messages} messages with {bytes} bytes of payload; {damaged} are marked as damaged.\n"

@@ -14,7 +14,7 @@ use topology::ShardId;
 use crate::context::{ShardContext, blocking};
 use crate::discarded::queue_files::{QueueFiles, directory_bytes, name_of};
 use crate::discarded::{
-    DIRECTORY, Files, OMITTED_EXTENSION, RETRY_INTERVAL, message_file, read, skip_if_lost, write_file,
+    DIRECTORY, OMITTED_EXTENSION, RETRY_INTERVAL, by_queue, message_file, read, skip_if_lost, write_file,
 };
 use crate::shards::Shards;
 
@@ -50,8 +50,9 @@ fn write_queues(
     let Some(status) = store.log().status(group) else { return Ok(()) };
     let term = store.log().term(group, status.last).unwrap_or(status.compacted.1).0;
     // A follower does not know which of its last entries were committed.
-    let (mut tail, unapplied) = (Files::new(), (applied.max(status.compacted.0).next(), status.last));
+    let (mut tail, unapplied) = (Vec::new(), (applied.max(status.compacted.0).next(), status.last));
     read(store.log(), group, unapplied, |error| skip_if_lost(context, error), &mut tail)?;
+    let mut tail = by_queue(tail);
     // The metadata can lack a queue, because a restore has replaced it since the recovery.
     let mut queues: Vec<QueueId> = captured.keys().chain(tail.keys().map(|(queue, _)| queue)).copied().collect();
     queues.sort_by_key(|queue| (queue.is_stream(), *queue));

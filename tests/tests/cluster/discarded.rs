@@ -1,18 +1,22 @@
 //! A node saves what it alone has in its log, before the log of the restarted majority replaces it.
 
+use std::collections::BTreeSet;
 use std::fs;
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use amq_protocol::protocol::BasicProperties;
+use amq_protocol::protocol::{BasicProperties, confirm};
 use amq_protocol::types::{AMQPValue, FieldTable};
 use rustix::process::Signal;
+use serde_json::Value;
 use warrenmq_tests::cluster::Cluster;
+use warrenmq_tests::disk::SmallDisk;
 use warrenmq_tests::disk_faults::DiskFaults;
-use warrenmq_tests::methods::{publish, queue_declare, table};
+use warrenmq_tests::methods::{publish, queue_bind, queue_declare, table};
 use warrenmq_tests::mqtt::{self, Connect, Publish};
 use warrenmq_tests::node::binary;
-use warrenmq_tests::{Node, Wire, With, eventually, eventually_within};
+use warrenmq_tests::{Node, Setup, Wire, With, eventually, eventually_within};
 
 use crate::catch_up_and_repair::{CONFIG, await_compaction, files, flip, newest_log_file};
 
@@ -131,20 +135,31 @@ fn large_body(number: usize) -> String {
 }
 
 /// A stopped cluster in which only node a has the large messages. It is `None` if that node lost its leadership too early.
-fn try_stop_with_large_unreplicated_entries(faults: &DiskFaults) -> Option<Cluster> {
+fn try_stop_with_large_unreplicated_entries(prepare: impl Fn(usize, &mut Setup), queues: usize) -> Option<Cluster> {
     let config = format!("{}cluster.election_timeout = 3000\n", CONFIG.replace("budget = 2MiB", "budget = 1GiB"));
-    let mut cluster = Cluster::start_as(&config, |_, setup| faults.attach(setup));
+    let mut cluster = Cluster::start_as(&config, prepare);
     cluster.is_whole();
     let node = cluster.node(0);
     let mut clients: Vec<Wire> = (0..LARGE_MESSAGES).map(|_| Wire::open(node)).collect();
-    clients.iter_mut().for_each(|client| _ = client.call(queue_declare("q").with(|m| m.durable = true)));
+    let names = std::iter::once("q".to_owned()).chain((1..queues).map(|number| format!("q{number}")));
+    for name in names {
+        clients[0].call(queue_declare(&name).with(|m| m.durable = true));
+        clients[0].call(queue_bind(&name, "amq.fanout", ""));
+    }
     eventually("the node leads the queue", || node.ctl(&["transfer_leadership", "q", "a"]).status.success());
     (1..3).for_each(|number| cluster.node(number).signal(Signal::STOP));
-    clients.iter_mut().enumerate().for_each(|(number, client)| _ = client.publish("", "q", large_body(number)));
+    clients
+        .iter_mut()
+        .enumerate()
+        .for_each(|(number, client)| _ = client.publish("amq.fanout", "", large_body(number)));
     let (deadline, mut is_written) = (Instant::now() + STEP_DOWN_TIMEOUT, false);
     eventually("the node writes the entries or steps down", || {
         let logs = files(&node.data_dir().join("log"), ".log").into_iter().filter_map(|path| fs::read(path).ok());
-        is_written = logs.map(|bytes| large_messages_in(&bytes).len()).sum::<usize>() == LARGE_MESSAGES;
+        let numbers_in = |bytes: Vec<u8>| {
+            let offsets = large_messages_in(&bytes).into_iter().map(|at| at as usize);
+            offsets.map(|at| bytes[at..].iter().copied().take(10).collect::<Vec<u8>>()).collect::<Vec<_>>()
+        };
+        is_written = logs.flat_map(numbers_in).collect::<BTreeSet<_>>().len() == LARGE_MESSAGES;
         is_written || Instant::now() > deadline
     });
     (0..3).for_each(|number| cluster.kill(number));
@@ -157,21 +172,51 @@ fn large_messages_in(bytes: &[u8]) -> Vec<u64> {
     starts.map(|at| at as u64).collect()
 }
 
-/// The start reads only the newest log file, so the node finds the corruption when it saves the entries.
+/// Corrupts one large message of node a. The start reads only the newest log file, so it does not find that corruption.
+fn corrupt_oldest_log_file(cluster: &Cluster, faults: Option<&mut DiskFaults>) -> PathBuf {
+    let dir = cluster.setup(0).data_dir.clone().expect("each node has its own");
+    let oldest = files(&dir.join("log"), ".log").remove(0);
+    let offsets = large_messages_in(&fs::read(&oldest).expect("the file exists"));
+    let offset = offsets.last().expect("the oldest file has messages") + 100_000;
+    match faults {
+        Some(faults) => faults.add_bad_block(&oldest, offset),
+        None => flip(&oldest, offset),
+    }
+    dir
+}
+
+#[test]
+fn a_leader_that_cannot_send_a_corrupt_uncommitted_entry_repairs_itself() {
+    let mut cluster =
+        (0..5).find_map(|_| try_stop_with_large_unreplicated_entries(|_, _| (), 1)).expect("a stable leader");
+    let dir = corrupt_oldest_log_file(&cluster, None);
+    // Node a has the longest log, and the first election waits for it.
+    (0..3).for_each(|number| cluster.configure(number, "cluster.full_restart_timeout = 60000"));
+    cluster.start_missing();
+    eventually_within(Duration::from_secs(90), "the node repairs itself", || dir.join("quarantine-1").exists());
+    let mut client = Wire::open(cluster.node(1));
+    client.call(confirm::Select::default());
+    client.publish("", "q", "later");
+    client.all_confirmed(1..=1);
+    // The intact messages before the corrupt one were replicated, and the node has saved those after it.
+    let saved = files(&dir.join("discarded"), ".json").into_iter().map(|path| fs::read(path).expect("the file exists"));
+    let mut bodies: BTreeSet<String> = std::iter::from_fn(|| client.take_text("q")).collect();
+    for file in saved {
+        let lines = serde_json::Deserializer::from_slice(&file).into_iter::<Value>().map(|line| line.expect("JSON"));
+        bodies.extend(lines.map(|line| line["payload"].as_str().expect("text").to_owned()));
+    }
+    assert!(bodies.remove("later"));
+    assert_eq!(bodies.len(), LARGE_MESSAGES - 1);
+}
+
 fn assert_saves_around_corruption(is_bad_block: bool) {
     let Some(mut faults) = DiskFaults::new() else { return };
-    let mut cluster = (0..5).find_map(|_| try_stop_with_large_unreplicated_entries(&faults)).expect("a stable leader");
+    let mut cluster = (0..5)
+        .find_map(|_| try_stop_with_large_unreplicated_entries(|_, setup| faults.attach(setup), 1))
+        .expect("a stable leader");
     cluster.begin_to_start(1);
     [2, 1].into_iter().for_each(|number| cluster.start_one(number));
-    let dir = cluster.setup(0).data_dir.clone().expect("each node has its own");
-    let logs = files(&dir.join("log"), ".log");
-    let offsets = large_messages_in(&fs::read(&logs[0]).expect("the file exists"));
-    let offset = offsets.last().expect("the oldest file has messages") + 100_000;
-    if is_bad_block {
-        faults.add_bad_block(&logs[0], offset)
-    } else {
-        flip(&logs[0], offset)
-    }
+    let dir = corrupt_oldest_log_file(&cluster, is_bad_block.then_some(&mut faults));
 
     cluster.start_one(0);
     let node = cluster.node(0);
@@ -194,4 +239,49 @@ fn a_late_node_skips_a_corrupt_entry_and_saves_the_others() {
 #[test]
 fn a_late_node_skips_an_entry_in_a_bad_block_when_the_loss_is_accepted() {
     assert_saves_around_corruption(true);
+}
+
+/// A copy for each queue would take 300 MB.
+#[test]
+fn a_late_node_saves_fanout_messages_without_filling_its_disk() {
+    const QUEUES: usize = 100;
+    let attempt = |_| {
+        let disk = SmallDisk::mount(200)?;
+        let prepare = |number, setup: &mut Setup| {
+            setup.data_dir = setup.data_dir.take().filter(|_| number > 0).or(Some(disk.data_dir()))
+        };
+        Some(try_stop_with_large_unreplicated_entries(prepare, QUEUES).map(|cluster| (disk, cluster)))
+    };
+    let Some(stopped) = (0..5).map(attempt).find(|it| !matches!(it, Some(None))).expect("a stable leader") else {
+        return;
+    };
+    let (_disk, mut cluster) = stopped.expect("the attempt has succeeded");
+    cluster.begin_to_start(1);
+    [2, 1, 0].into_iter().for_each(|number| cluster.start_one(number));
+    eventually("all nodes have all data", || cluster.status(1).matches("has all data").count() == 3);
+
+    let node = cluster.node(0);
+    let mut problem = None;
+    eventually("the messages of the queue are reported", || {
+        let problems: Vec<Value> =
+            serde_json::from_slice(&node.ctl(&["problems", "--formatter", "json"]).stdout).expect("JSON");
+        assert!(problems.iter().all(|it| it["severity"] != "critical" || !it.to_string().contains("disk alarm")));
+        problem = problems.into_iter().find(|it| it["cause"].as_str().is_some_and(|it| it.contains("queue 'q' in")));
+        problem.is_some()
+    });
+    let problem = problem.expect("it is reported");
+    let file = problem["cause"].as_str().and_then(|cause| cause.split(' ').next()).expect("a path");
+    let text = problem.to_string();
+    let id = text.split_once("--source-queue ").and_then(|(_, rest)| rest.split(' ').next()).expect("a queue ID");
+    let import = |id: &str| {
+        let mut command = Command::new(binary());
+        command.args(["restore", "--queue", "q", "--from", file, "--source-queue", id, "--data-dir"]);
+        command.arg(cluster.node(1).data_dir()).output().expect("the command runs")
+    };
+    assert!(String::from_utf8_lossy(&import("1").stderr).contains("no message of the queue with the ID 1"));
+    assert!(import(id).status.success());
+    let mut client = Wire::open(node);
+    let found: BTreeSet<String> = std::iter::from_fn(|| client.take_text("q")).collect();
+    assert!(!found.is_empty() && found.is_subset(&(0..LARGE_MESSAGES).map(large_body).collect()));
+    assert_eq!(found.len(), fs::read_to_string(file).expect("the file exists").lines().count());
 }

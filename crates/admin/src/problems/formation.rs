@@ -121,6 +121,25 @@ impl Admin {
                 Some((vhost, name)) => format!("queue '{name}' in virtual host '{vhost}'"),
                 None => "a queue that the cluster does not have".to_owned(),
             };
+            if let Some(shared) = shards::discarded::shared_file_of(&file) {
+                problems.push(problem(
+                    "discarded_messages",
+                    Severity::Warning,
+                    format!("Node {own} has discarded messages that the cluster lacks"),
+                    format!(
+                        "{} has messages of {origin}, among those of other queues. They can be confirmed messages if another node has \
+                         lost its last writes or was restored from an older copy",
+                        shared.display()
+                    ),
+                    &format!(
+                        "If in doubt, import them with `warrenmq restore --from FILE --source-queue {} --vhost VHOST --queue QUEUE`. Then \
+                         delete {}. Delete the shared file after its last queue",
+                        queue.0,
+                        file.display()
+                    ),
+                ));
+                continue;
+            }
             let is_omitted = file.extension().is_some_and(|it| it == shards::discarded::OMITTED_EXTENSION);
             if file.file_name().is_some_and(|name| name.to_string_lossy().contains("-recovery")) {
                 let (verb, record, next_step) = match is_omitted {

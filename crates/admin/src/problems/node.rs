@@ -103,7 +103,7 @@ impl Admin {
                 )
             };
             let title = format!("{alarm_effect}: disk alarm on node {node}");
-            let next_step = format!("{next_step}{}", quarantine_advice(store.dir()));
+            let next_step = format!("{next_step}{}{}", quarantine_advice(store.dir()), discarded_advice(store));
             problems.push(problem("disk_alarm", alarm_severity, title, cause, next_step));
         } else if self.node.store().log().awaits_space() {
             problems.push(problem(
@@ -191,6 +191,16 @@ impl Admin {
             ))
         });
         found.unwrap_or_default()
+    }
+}
+
+/// A sentence that names the saved messages of a data directory, or an empty string.
+fn discarded_advice(store: &durable::Store) -> String {
+    match shards::discarded::directory_bytes(store) {
+        0 => String::new(),
+        bytes => {
+            format!(". The directory discarded has {} of saved messages. Import them or move them away", size(bytes))
+        }
     }
 }
 

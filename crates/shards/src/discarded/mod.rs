@@ -5,6 +5,7 @@
 
 pub(crate) mod file;
 pub(crate) mod queue_files;
+mod shared_file;
 
 use std::collections::BTreeMap;
 use std::io::{self, Read as _};
@@ -14,7 +15,7 @@ use std::time::Duration;
 
 use durable::entry::{self, LogOp};
 use durable::{Store, for_each_readable_entry, message_to_exact_json, message_to_json};
-use queue::{Message, QueueId};
+use queue::{Message, QueueId, Targets};
 use runtime::background;
 use serde_json::{Map, Value};
 use storage::{FileSystem, GroupId, Index, Log, StorageError};
@@ -22,7 +23,9 @@ use stream::{Entry, Record};
 use tokio::runtime::Handle;
 
 use self::file::PendingFile;
+pub use self::queue_files::directory_bytes;
 use self::queue_files::or_empty;
+pub use self::shared_file::shared_file_of;
 use crate::context::ShardContext;
 use crate::streams::convert;
 
@@ -35,6 +38,7 @@ pub const OMITTED_EXTENSION: &str = "omitted";
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A line of a file.
+#[derive(Clone)]
 pub(crate) enum Line {
     Message(Message),
     /// A compressed batch of a stream, with the number of its compression method. `restore` cannot import it.
@@ -54,12 +58,28 @@ impl Line {
 /// The lines of each file, by queue and by whether they are compressed.
 pub(crate) type Files = BTreeMap<(QueueId, bool), Vec<Line>>;
 
+/// Lines in log order, each with its queues.
+pub(crate) type RoutedLines = Vec<(Targets, Line)>;
+
+/// Repeats each line for each of its queues.
+pub(crate) fn by_queue(lines: RoutedLines) -> Files {
+    let mut files = Files::new();
+    for (targets, line) in lines {
+        for &queue in targets.as_slice() {
+            files.entry((queue, line.is_compressed())).or_default().push(line.clone());
+        }
+    }
+    files
+}
+
 /// The saved files of a data directory, each with its queue. A file without a queue is a backup of metadata.
 #[must_use]
 pub fn files(data_dir: &Path) -> Vec<(Option<QueueId>, PathBuf)> {
     let entries = std::fs::read_dir(data_dir.join(DIRECTORY)).into_iter().flatten().flatten();
     let queue_of = |name: &str| match name.rsplit_once('.')? {
-        (stem, "json" | OMITTED_EXTENSION) => Some(Some(QueueId(stem.split('-').nth(1)?.parse().ok()?))),
+        (stem, "json" | OMITTED_EXTENSION | shared_file::MARKER_EXTENSION) => {
+            Some(Some(QueueId(stem.split('-').nth(1)?.parse().ok()?)))
+        }
         (_, "wmqbackup") => Some(None),
         _ => None,
     };
@@ -128,7 +148,8 @@ pub fn skip_if_lost(context: &ShardContext, error: StorageError) -> Result<(), S
     or_empty(context, Err(error))
 }
 
-/// Writes the messages of a range of a shard's entries to one file for each queue. `on_error` decides whether an unreadable entry is skipped.
+/// Writes the messages of a range of a shard's entries to one file for each queue, or to a shared one.
+/// `on_error` decides whether an unreadable entry is skipped.
 ///
 /// # Errors
 /// An entry was not skipped, and the files end before it; or a file cannot be written.
@@ -141,9 +162,13 @@ pub fn write_messages(
     on_error: impl FnMut(StorageError) -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {
     let term = log.term(group, first).map_or(0, |term| term.0);
-    let mut files = Files::new();
-    let result = read(log, group, (first, last), on_error, &mut files);
-    for ((queue, is_compressed), lines) in files {
+    let mut lines = RoutedLines::new();
+    let result = read(log, group, (first, last), on_error, &mut lines);
+    if fs.free_bytes(data_dir).is_ok_and(|free_bytes| shared_file::is_needed(&lines, free_bytes)) {
+        let shared: RoutedLines = lines.extract_if(.., |(_, line)| !line.is_compressed()).collect();
+        shared_file::write(fs, data_dir, &format!("{term}-{}-{}", first.0, group.0), &shared)?;
+    }
+    for ((queue, is_compressed), lines) in by_queue(lines) {
         let name = message_file(&format!("queue-{}-{term}-{}", queue.0, first.0), is_compressed);
         let path = write_atomically(fs, data_dir, &name, lines.iter().map(Line::encode))?;
         tracing::warn!(file = %path.display(), messages = lines.len(), "saved messages that the cluster lacks");
@@ -157,17 +182,13 @@ pub(crate) fn read(
     group: GroupId,
     range: (Index, Index),
     on_error: impl FnMut(StorageError) -> Result<(), StorageError>,
-    files: &mut Files,
+    lines: &mut RoutedLines,
 ) -> Result<(), StorageError> {
     for_each_readable_entry(log, group, range, on_error, |stored| {
         for op in entry::decode(&stored.payload).map(|decoded| decoded.ops).unwrap_or_default() {
             let LogOp::Enqueue { targets, message, .. } = op else { continue };
             let Some(message) = message.resolve(std::slice::from_ref(&stored.payload)) else { continue };
-            for &queue in targets.as_slice() {
-                for line in lines_of(&message) {
-                    files.entry((queue, line.is_compressed())).or_default().push(line);
-                }
-            }
+            lines.extend(lines_of(&message).into_iter().map(|line| (targets.clone(), line)));
         }
     })
 }

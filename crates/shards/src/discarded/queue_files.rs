@@ -42,7 +42,8 @@ pub(crate) fn or_empty<T: Default>(context: &ShardContext, read: Result<T, Stora
 }
 
 /// The size of the `discarded` directory.
-pub(crate) fn directory_bytes(store: &Store) -> u64 {
+#[must_use]
+pub fn directory_bytes(store: &Store) -> u64 {
     store.fs().list(&store.dir().join(DIRECTORY)).unwrap_or_default().iter().map(|file| file.bytes).sum()
 }
 
