@@ -5,6 +5,7 @@
 
 mod clocks;
 mod consumers;
+mod discarded;
 mod election_timeouts;
 mod formation;
 mod integrity;
@@ -188,6 +189,7 @@ impl Admin {
         problems.extend(self.problems_of_node(&figures));
         problems.extend(self.problems_of_stored_data());
         problems.extend(self.problems_of_formation());
+        problems.extend(self.problems_of_discarded_data());
         problems.extend(self.problems_of_clock());
         problems.extend(self.distant_node());
         worst(problems)
