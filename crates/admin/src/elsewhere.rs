@@ -6,15 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::MemberId;
-use replication::{IncomingRequest, PeerRequest};
+use replication::PeerRequest;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use storage::GroupId;
-use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 
 use crate::Admin;
-use crate::administration::Administration;
 use crate::json_rows::{RowWriter, read_rows};
 use crate::request::Request;
 
@@ -22,11 +20,6 @@ use crate::request::Request;
 const TIMEOUT: Duration = Duration::from_secs(8);
 /// The timeout of a request that needs no waiting on the other node.
 pub(crate) const SHORT_TIMEOUT: Duration = Duration::from_millis(700);
-/// The number of requests that are handled concurrently. Each may build a response of the maximum size.
-const MAX_CONCURRENT_REQUESTS: usize = 4;
-/// The number of forwarded commands that run concurrently, which is the limit of one control socket. More are refused.
-/// The limit is separate because a command can send requests itself, and a shared limit would deadlock.
-const MAX_CONCURRENT_ORDERS: usize = 16;
 /// The maximum size of a forwarded command in bytes. Client traffic between the nodes waits behind it.
 const MAX_ORDER_BYTES: usize = 1 << 20;
 /// The interval of checks that the node which runs a forwarded command is still connected.
@@ -193,7 +186,7 @@ impl Admin {
         &self.silent
     }
 
-    async fn respond(&mut self, request: Request) -> Vec<u8> {
+    pub(crate) async fn respond(&mut self, request: Request) -> Vec<u8> {
         let response = match request {
             Request::Connections(selection) => {
                 let mut rows = RowWriter::new();
@@ -254,33 +247,5 @@ impl Admin {
             },
         };
         response.to_string().into_bytes()
-    }
-}
-
-/// Responds to the requests of other nodes until the node stops.
-pub async fn answer_others(shared: Arc<Administration>, mut questions: mpsc::Receiver<IncomingRequest>) {
-    let request_permits = Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS));
-    let order_permits = Arc::new(Semaphore::new(MAX_CONCURRENT_ORDERS));
-    while let Some(question) = questions.recv().await {
-        let mut permit = Arc::clone(&request_permits).acquire_owned().await.ok();
-        let (shared, order_permits) = (Arc::clone(&shared), Arc::clone(&order_permits));
-        tokio::spawn(async move {
-            let request = serde_json::from_slice(question.request.body()).ok();
-            if let Some(Request::Backup(request)) = request {
-                // A step can wait for a read barrier. Each coordinating node has at most two requests in flight.
-                drop(permit);
-                let response = Admin::new(&shared).answer_backup(request).await;
-                return shared.node.peers().respond(&question, response).await;
-            }
-            if matches!(request, Some(Request::Order(_))) {
-                permit = order_permits.try_acquire_owned().ok();
-            }
-            let response = match (request, &permit) {
-                (Some(request), Some(_)) => Admin::in_a_hurry(&shared).respond(request).await,
-                // The request is from a later release, or too many commands are running.
-                _ => b"null".to_vec(),
-            };
-            shared.node.peers().respond(&question, response.into()).await;
-        });
     }
 }

@@ -129,13 +129,21 @@ impl Admin {
         Err(no_replica(record))
     }
 
-    pub(crate) async fn answer_stream_query(&self, stream: u64, query: StreamQuery) -> Option<Value> {
-        let is_local = |record: &QueueRecord| record.id.is_stream() && !self.node.shards().is_remote_stream(record);
-        let record = self.node.directory().queue_record(QueueId(stream)).filter(|record| is_local(record))?;
+    /// The record of a stream that has a replica on this node.
+    fn local_stream_record(&self, stream: u64) -> Option<Arc<QueueRecord>> {
+        let record = self.node.directory().queue_record(QueueId(stream));
+        record.filter(|record| record.id.is_stream() && !self.node.shards().is_remote_stream(record))
+    }
+
+    /// Waits until this node's replica is current enough for [`Self::answer_stream_query`]. Returns `false` if it cannot answer.
+    pub(crate) async fn prepare_stream_query(&self, stream: u64, query: &StreamQuery) -> bool {
+        let Some(record) = self.local_stream_record(stream) else { return false };
         // The first timestamp is a statistic, which is also shown without a majority.
-        if query != StreamQuery::FirstTimestamp && !self.pass_read_barrier(&record, REMOTE_BARRIER_TIMEOUT).await {
-            return None;
-        }
+        *query == StreamQuery::FirstTimestamp || self.pass_read_barrier(&record, REMOTE_BARRIER_TIMEOUT).await
+    }
+
+    pub(crate) async fn answer_stream_query(&self, stream: u64, query: StreamQuery) -> Option<Value> {
+        let record = self.local_stream_record(stream)?;
         let response = match query {
             StreamQuery::Browse { from, count, payload_bytes, filter } => {
                 let filter = MessageFilter::read(filter.as_object()?).ok()?;
@@ -151,6 +159,6 @@ impl Admin {
             StreamQuery::FirstTimestamp => self.local_first_timestamp_ms(&record).await.ok()?.into(),
         };
         // A replica that has closed meanwhile has no data.
-        is_local(&record).then_some(response)
+        self.local_stream_record(stream).map(|_| response)
     }
 }

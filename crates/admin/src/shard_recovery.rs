@@ -184,7 +184,7 @@ impl Admin {
         responses.retain(|(_, response)| !response.is_null());
         if let Some((_, name)) = running.iter().find(|(member, _)| responses.iter().all(|(it, _)| it != member)) {
             return Err(format!(
-                "node {name} did not describe its replica in time. Repeat the command, or stop that node"
+                "node {name} did not describe its replica in time. Repeat the command. If you stop that node instead, the recovery does not use its replica"
             ));
         }
         let links: Vec<&Value> =

@@ -141,3 +141,31 @@ fn close_all_connections_respects_the_node_and_the_limit() {
     assert!(oldest.connection_close().reply_text.as_str().ends_with("limit"));
     newest.close();
 }
+
+#[test]
+fn large_responses_on_a_slow_link_do_not_block_the_requests_of_another_node() {
+    use std::io::Write as _;
+
+    const READERS: usize = 12;
+    let config = format!("{}cluster.election_timeout = 10000\n", warrenmq_tests::http::WITH_API);
+    let (cluster, links) = Cluster::start_with_proxies(&config, |_| ());
+    cluster.is_whole();
+    warrenmq_tests::workers::fill(cluster.node(0), "q", true, (300, 4000));
+    eventually("a leads the queue", || cluster.node(0).ctl(&["transfer_leadership", "q", "a"]).status.success());
+    let _client = Wire::open(cluster.node(0));
+    let (reading, listing) = (warrenmq_tests::Http::of(cluster.node(2)), warrenmq_tests::Http::of(cluster.node(1)));
+    let lists_client = || listing.get("/api/connections").as_array().is_some_and(|all| !all.is_empty());
+    eventually("the client is listed", lists_client);
+
+    links.limit_bandwidth(100_000);
+    let (sent_before, login) = (links.sent_bytes(), warrenmq_tests::http::base64("guest:guest"));
+    let request =
+        format!("GET /api/queues/%2F/q/messages?count=300 HTTP/1.1\r\nHost: c\r\nAuthorization: Basic {login}\r\n\r\n");
+    let _readers = [(); READERS].map(|()| {
+        let mut socket = std::net::TcpStream::connect(reading.address).expect("the API listens");
+        socket.write_all(request.as_bytes()).expect("the request is sent");
+        socket
+    });
+    eventually("the responses are being sent", || links.sent_bytes() > sent_before + 500_000);
+    assert!(lists_client(), "node a has not responded to node b");
+}

@@ -1,10 +1,12 @@
 //! What the queues of a shard do after it has been without a majority, while the rest of the cluster has worked.
 
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use amq_protocol::types::AMQPValue;
 use serde_json::Value;
 use warrenmq_tests::cluster::Cluster;
+use warrenmq_tests::http::{Http, WITH_API};
 use warrenmq_tests::methods::{queue_declare, table, text};
 use warrenmq_tests::{Node, Wire, With, eventually, eventually_within};
 
@@ -104,4 +106,40 @@ fn no_new_queue_goes_to_a_shard_whose_leader_has_just_lost_its_followers() {
     lost.iter().for_each(|node| cluster.kill(*node));
     eventually("the node has noticed both failures", || disconnects(&cluster) >= before + 2);
     publish_to_all(cluster.node(observer), 2 * QUEUES, "confirmed");
+}
+
+#[test]
+fn reads_of_an_unavailable_stream_do_not_block_its_recovery() {
+    const READERS: usize = 32;
+    let mut cluster = start(5, &format!("{FACTOR_3}{WITH_API}"));
+    await_placement(cluster.node(0), "abcde", 3);
+    let arguments = table([("x-queue-type", text("stream"))]);
+    Wire::open(cluster.node(0)).call(queue_declare("s").with(|m| (m.durable, m.arguments) = (true, arguments)));
+    let find_shard = || shards(cluster.node(0)).into_iter().find(|shard| shard["queues"] == 1);
+    eventually("a shard reports the stream", || find_shard().is_some());
+    let shard = find_shard().expect("it is reported");
+    let replicas: Vec<usize> = names(&shard["replicas"]).into_iter().map(number_of).collect();
+    replicas[1..].iter().for_each(|node| cluster.kill(*node));
+    let node = cluster.node((0..5).find(|node| !replicas.contains(node)).expect("two nodes have no replica"));
+    let id = shard["shard"].to_string();
+    let describes_loss = || String::from_utf8_lossy(&node.ctl(&["recover_shard", &id]).stderr).contains("'s'");
+    eventually("the shard has no majority", describes_loss);
+
+    let (http, failed_reads, is_done) = (Http::of(node), AtomicUsize::new(0), AtomicBool::new(false));
+    let output = std::thread::scope(|scope| {
+        for _ in 0..READERS {
+            scope.spawn(|| {
+                // The limit ends the thread if the test fails.
+                for _ in (0..30).take_while(|_| !is_done.load(Ordering::Relaxed)) {
+                    http.ask("GET", "/api/queues/%2F/s/messages", "");
+                    failed_reads.fetch_add(1, Ordering::Relaxed);
+                }
+            });
+        }
+        eventually("each reader has failed twice", || failed_reads.load(Ordering::Relaxed) >= 2 * READERS);
+        let output = node.ctl(&["recover_shard", &id, "--accept-loss"]);
+        is_done.store(true, Ordering::Relaxed);
+        output
+    });
+    assert!(output.status.success(), "{output:?}");
 }
