@@ -3,16 +3,18 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::Command;
+use std::time::Duration;
 
 use amq_protocol::protocol::confirm;
 use serde_json::Value;
 use warrenmq_tests::cluster::Cluster;
+use warrenmq_tests::disk_faults::DiskFaults;
 use warrenmq_tests::methods::{queue_declare, table, text};
 use warrenmq_tests::node::binary;
 use warrenmq_tests::{Node, Wire, With, eventually};
 
-use crate::catch_up_and_repair::{CONFIG, await_compaction, body, files, flip, newest_log_file};
-use crate::scaling::{FACTOR_3, await_placement, join, names, number_of, recover, shards, start};
+use crate::catch_up_and_repair::{BODY_BYTES, CONFIG, await_compaction, body, files, flip, newest_log_file};
+use crate::scaling::{FACTOR_3, await_placement, join, names, number_of, publish_to_all, recover, shards, start};
 
 /// Several times the size of the log.
 const MESSAGES: usize = 400;
@@ -132,4 +134,39 @@ fn a_failover_saves_the_messages_that_the_standby_has_fetched() {
     assert!(succeeded, "{output}");
     cluster.start_one(STANDBY);
     assert!(assert_has_saved_prefix(cluster.node(STANDBY)) < MESSAGES, "the catch-up was incomplete");
+}
+
+/// A replica deletes the data of an earlier catch-up after ten seconds. The slow syncs make the save take longer.
+#[test]
+fn a_slow_save_does_not_lose_the_data_of_the_later_shards() {
+    const QUEUES: usize = 144;
+    const STANDBY: usize = 1;
+    let Some(faults) = DiskFaults::new() else { return };
+    let mut cluster = Cluster::empty();
+    cluster.start_single_with("a", CONFIG);
+    (0..8).for_each(|number| publish_to_all(cluster.node(0), QUEUES, &body(number)));
+    await_compaction(cluster.node(0));
+    join(&mut cluster, "b", &format!("{CONFIG}cluster.standby = true\ncatch_up.max_rate = 2MiB\n"), 0);
+    let dir = cluster.node(STANDBY).data_dir();
+    let fetched = || {
+        let segments = files(&dir.join("segments"), ".segment").into_iter().filter_map(|path| path.metadata().ok());
+        segments.map(|file| file.len() as usize / BODY_BYTES).sum::<usize>()
+    };
+    eventually("the standby has fetched half of the messages", || fetched() >= 4 * QUEUES);
+    cluster.kill(0);
+    cluster.stop(STANDBY);
+    let fetched = fetched();
+
+    let (succeeded, output) = recover(&cluster, STANDBY, &["--accept-loss"]);
+    assert!(succeeded, "{output}");
+    faults.attach(cluster.setup_mut(STANDBY));
+    faults.delay_syncs(50);
+    cluster.setup_mut(STANDBY).ready_timeout = Some(Duration::from_secs(180));
+    cluster.start_one(STANDBY);
+    let lines = |path| numbers(&std::fs::read(path).expect("the file exists")).len();
+    let saved: usize = files(&dir.join("discarded"), "-partial.json").into_iter().map(lines).sum();
+    let listed = cluster.node(STANDBY).ctl_ok(&["list_queues", "--silent", "messages"]);
+    let queued: usize = listed.lines().map(|count| count.parse::<usize>().expect("a number")).sum();
+    // The estimate includes the headers and the indexes of the segments.
+    assert!(100 * (saved + queued) >= 90 * fetched, "{saved} saved and {queued} queued of about {fetched}");
 }

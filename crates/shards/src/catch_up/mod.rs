@@ -559,7 +559,9 @@ impl Transfers {
             && (was_unused || !(state.is_moving() || state.report_missing_files()));
         let (now, Some(leftovers)) = (state.context.peers().now(), &mut self.leftovers) else { return };
         leftovers.unused_since = is_unused.then(|| leftovers.unused_since.unwrap_or(now));
-        if state.is_moving() || leftovers.unused_since.is_none_or(|since| now < since + KEEP_UNUSED_FOR) {
+        // A recovery saves this data first, one shard after the other.
+        let is_needed = state.context.membership().formation().is_recovering() || state.context.has_pinned_files();
+        if is_needed || state.is_moving() || leftovers.unused_since.is_none_or(|since| now < since + KEEP_UNUSED_FOR) {
             return;
         }
         let store = state.context.store();
