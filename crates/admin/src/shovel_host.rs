@@ -18,14 +18,15 @@ use node::Node;
 use replication::FeatureLevel;
 use serde_json::Value;
 use shovel::{
-    Assigned, Binding, Connecting, Error, Host, Job, Link, LinkKind, LocalStream, Network, SHOVEL, Shovels, Spool,
-    UPSTREAM, UPSTREAM_SET, Uri, client_properties, upstreams,
+    Assigned, Binding, Connecting, Error, Host, Job, Link, LinkKind, LocalStream, Network, RemoteStatus, SHOVEL,
+    Shovels, Spool, UPSTREAM, UPSTREAM_SET, Uri, client_properties, upstreams,
 };
 use topology::auth::{Access, User};
 use topology::policy::Applied;
 use topology::{BindingView, MessageHeaders, QueueKind, RouteSet};
 
 use crate::administration::Administration;
+use crate::request::Request;
 use crate::{Admin, AdminError};
 
 /// Until a shovel that has done its work is tried to be deleted again.
@@ -63,9 +64,7 @@ impl Administration {
         let mut nodes = self.node.membership().nodes();
         let knows_standbys = all_know_standbys(&self.node);
         nodes.retain(|node| node.is_running && !node.is_standby && !(node.wants_standby && knows_standbys));
-        // The nodes of the majority run the shovels. Only voters count, so a majority can be half of the members or fewer.
-        let is_minority =
-            !self.node.membership().has_quorum(durable::METADATA) || !self.node.directory().knows_metadata();
+        let is_minority = is_minority(&self.node);
         let frozen = self.node.peers().frozen_nodes();
         move |vhost, name| {
             // A node in maintenance or with a frozen disk is chosen only if there is no other.
@@ -130,6 +129,11 @@ impl Administration {
         }
         all
     }
+}
+
+/// The nodes of the majority run the shovels. Only voters count, so a majority can be half of the members or fewer.
+fn is_minority(node: &Node) -> bool {
+    !node.membership().has_quorum(durable::METADATA) || !node.directory().knows_metadata()
 }
 
 /// Whether no member runs a release without standbys. Such a release assigns shovels to a member with `cluster.standby` too.
@@ -282,6 +286,27 @@ impl Host for ShovelHost {
         }
         all.extend(shared.federation_links(is_here));
         all
+    }
+
+    fn may_keep_shovels(&self) -> bool {
+        self.0.upgrade().is_some_and(|shared| {
+            let (node, me) = (&shared.node, shared.node.peers().me());
+            let own = node.membership().nodes().into_iter().find(|it| it.member == me);
+            !is_minority(node)
+                && !node.peers().frozen_nodes().contains(&me)
+                && own.is_some_and(|it| !it.is_draining && !it.is_standby && !it.wants_standby)
+        })
+    }
+
+    fn remote_shovels(&self) -> RemoteStatus<'_> {
+        Box::pin(async {
+            let Some(shared) = self.0.upgrade() else { return (Vec::new(), true) };
+            let mut admin = Admin::in_a_hurry(&shared);
+            let rows = admin.with_others(Vec::new(), &Request::Shovels).await;
+            // The shovels of a node that is down must start elsewhere.
+            let nodes = shared.node.membership().nodes();
+            (rows, !nodes.iter().any(|node| node.is_running && admin.silent_nodes().contains(&node.name)))
+        })
     }
 
     fn changed(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {

@@ -113,6 +113,9 @@ pub struct Binding {
 /// A local connection that is being opened. Authentication may wait for an external backend.
 pub type Connecting<'a> = Pin<Box<dyn Future<Output = Result<LocalStream, Error>> + Send + 'a>>;
 
+/// The result of [`Host::remote_shovels`].
+pub type RemoteStatus<'a> = Pin<Box<dyn Future<Output = (Vec<serde_json::Map<String, Value>>, bool)> + Send + 'a>>;
+
 /// How brokers are reached.
 pub trait Network: Send + Sync + 'static {
     /// Connects to the node itself. `name` is what listings show.
@@ -139,6 +142,12 @@ pub trait Network: Send + Sync + 'static {
 pub trait Host: Network {
     /// All that is to run in the cluster.
     fn assigned(&self) -> Vec<Assigned>;
+
+    /// Whether this node may run shovels that the placement assigns to another one.
+    fn may_keep_shovels(&self) -> bool;
+
+    /// The status rows of the other nodes' shovels, and whether all connected nodes have responded.
+    fn remote_shovels(&self) -> RemoteStatus<'_>;
 
     /// Whether a running restore can have bindings of existing exchanges that it has not created yet.
     fn is_restoring_definitions(&self) -> bool;

@@ -22,6 +22,7 @@ mod host;
 mod inspector;
 mod lanes;
 mod message;
+mod pinning;
 mod route_probe;
 mod run;
 mod spool;
@@ -36,7 +37,7 @@ pub use client::client_properties;
 pub use definition::{SHOVEL, STOPPED, StaticShovel, check_shovel, local_ends, relaxed_key, without_passwords};
 pub use error::Error;
 pub use federation::{UPSTREAM, UPSTREAM_SET, check_upstream, upstreams};
-pub use host::{Assigned, Binding, Connecting, Host, Job, Link, LinkKind, LocalStream, Network, Stream};
+pub use host::{Assigned, Binding, Connecting, Host, Job, Link, LinkKind, LocalStream, Network, RemoteStatus, Stream};
 pub use inspector::{Counts, Inspector};
 pub use lanes::{
     Budget, Copying, ENTRY_EXCHANGE_PREFIX, LaneOptions, LaneState, LaneStatus, Lanes, Reading, copied_up_to,

@@ -71,6 +71,10 @@ impl Status {
         *self.state.lock() = (state, now_ms());
     }
 
+    pub(crate) fn is_running(&self) -> bool {
+        matches!(self.state.lock().0, State::Running { .. })
+    }
+
     /// Of a link, in the words of RabbitMQ's API.
     pub(crate) fn of_link(&self) -> Map<String, Value> {
         let (state, since_ms) = self.state.lock().clone();

@@ -16,6 +16,7 @@ use crate::definition::{Definition, STOPPED, texts};
 use crate::error::Error;
 use crate::federation::{self, Upstream};
 use crate::host::{Assigned, Host, Job, Link};
+use crate::pinning::{RemoteShovels, has_temporary_source};
 use crate::run::{Key, run};
 use crate::status::{State, Status};
 use crate::transfer::{Outcome, stopped};
@@ -98,14 +99,47 @@ impl Shovels {
 
     /// Starts and stops shovels as their definitions change, until [`Self::stop`].
     pub async fn keep(&self) {
-        while self.adjust() {
+        let mut remote = RemoteShovels::default();
+        loop {
+            let mut assigned = self.host.assigned();
+            if assigned.iter().any(|one| self.would_move(one)) {
+                let (rows, is_complete) = self.host.remote_shovels().await;
+                remote.update(&rows, is_complete);
+                // A definition can have been deleted or stopped during the request.
+                assigned = self.host.assigned();
+                self.pin(&mut assigned, &remote);
+            }
+            if !self.adjust(assigned) {
+                return;
+            }
             let _ = timeout(LOOK_INTERVAL, self.host.changed()).await;
         }
     }
 
-    /// Answers `false` when the node stops.
-    fn adjust(&self) -> bool {
-        let assigned = self.host.assigned();
+    /// Whether the placement would start or stop a shovel with a temporary source on this node.
+    fn would_move(&self, one: &Assigned) -> bool {
+        let runs_here = || self.all.lock().as_ref().is_some_and(|all| all.running.contains_key(&Key::of(one)));
+        has_temporary_source(one) && one.is_here != runs_here()
+    }
+
+    /// Leaves each such shovel where it is connected. If it is connected on two nodes, the placement decides.
+    fn pin(&self, assigned: &mut [Assigned], remote: &RemoteShovels) {
+        let may_keep = self.host.may_keep_shovels();
+        let all = self.all.lock();
+        for one in assigned.iter_mut().filter(|one| has_temporary_source(one)) {
+            let key = Key::of(one);
+            match all.as_ref().and_then(|all| all.running.get(&key)) {
+                Some(own) => {
+                    one.is_here |=
+                        may_keep && own.assigned.job == one.job && own.status.is_running() && !remote.contains(&key);
+                }
+                None => one.is_here &= !remote.contains(&key),
+            }
+        }
+    }
+
+    /// Returns `false` when the node stops.
+    fn adjust(&self, assigned: Vec<Assigned>) -> bool {
         // A restored policy can federate an existing exchange before its bindings are restored, and the link would drop its backlog.
         // This check must follow the list, so that it notices each restore that has set such a policy.
         let defers_links = self.host.is_restoring_definitions();

@@ -120,3 +120,41 @@ fn a_node_runs_no_shovel_during_its_reset() {
     node.ctl_ok(&["reset"]);
     assert!(!node.log()[logged..].contains("Shovel s"), "{}", node.log());
 }
+
+#[test]
+fn a_new_node_does_not_take_over_a_shovel_with_a_temporary_source_queue() {
+    const SHOVELS: usize = 24;
+    const COUNT: u64 = 20;
+    let mut cluster = Cluster::start();
+    let node = cluster.node(0);
+    node.ctl_ok(&["set_policy", "full", "^in", r#"{"max-length":1,"overflow":"reject-publish"}"#]);
+    for number in 0..SHOVELS {
+        let value = json!({"src-uri": "amqp://", "src-exchange": "amq.fanout", "dest-uri": "amqp://", "dest-queue": format!("in{number}")});
+        node.ctl_ok(&["set_parameter", "shovel", &format!("exchange{number}"), &value.to_string()]);
+        // These shovels move, which shows that all nodes have applied the new placement.
+        let value = json!({"src-uri": "amqp://", "src-queue": format!("from{number}"), "dest-uri": "amqp://", "dest-queue": "to"});
+        node.ctl_ok(&["set_parameter", "shovel", &format!("queue{number}"), &value.to_string()]);
+    }
+    eventually("all shovels run", || places(node).len() == 2 * SHOVELS);
+    let mut client = Wire::open(node);
+    client.call(confirm::Select::default());
+    (0..COUNT).for_each(|number| _ = client.publish("amq.fanout", "", number.to_string()));
+    client.all_confirmed(1..=COUNT);
+
+    crate::scaling::join(&mut cluster, "d", "", 0);
+    let node = cluster.node(0);
+    eventually("the other shovels have moved", || {
+        let places = places(node);
+        places.len() == 2 * SHOVELS && places.iter().any(|place| place.starts_with('d'))
+    });
+    node.ctl_ok(&["clear_policy", "full"]);
+    for number in 0..SHOVELS {
+        eventually("the backlog arrives", || u64::from(client.ready(&format!("in{number}"))) >= COUNT);
+    }
+
+    cluster.kill(1);
+    eventually("the shovels of a failed node move", || {
+        let places = places(cluster.node(0));
+        places.len() == 2 * SHOVELS && !places.iter().any(|place| place.starts_with('b'))
+    });
+}
