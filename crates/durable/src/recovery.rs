@@ -411,11 +411,10 @@ fn take_common(wanted: &mut Vec<Interval>, have: &[Interval]) -> Vec<Interval> {
     common
 }
 
-/// Retains a shard's messages at startup, and allows its other segments to be deleted.
-pub fn account(store: &Store, group: GroupId, shard: &Shard) {
+/// Retains a shard's messages at startup, and restores the estimate of those that its queues share.
+pub fn account(store: &Store, shard: &Shard) {
     retain(store, shard);
     sharing::restore(store.log(), shard.queues().map(|(_, machine)| machine.chunks()));
-    store.segments().release_uncounted(group);
 }
 
 /// Adds a shard's messages to the live counts of the log files and segments.

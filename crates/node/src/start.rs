@@ -221,6 +221,7 @@ impl Node {
             shards.table().shard_count(),
             self.peers().me(),
             &declared_streams,
+            self.membership().formation().is_recovering(),
         )?;
         // Before replicas run, which write files of the same names.
         let streams = self.store.streams();

@@ -202,6 +202,7 @@ pub fn stored_shard_count(store: &Store, initial: u32) -> u32 {
 /// Recovers the replicas of `count` shards, in parallel. Returns `None` for a closed replica, and completes its deletion. It does the
 /// same for a shard that was added after the `initial` ones and that this node has never stored.
 /// If corruption is accepted, `declared_streams` names the streams that a shard must keep even if it has lost its record of them.
+/// While the node `is_recovering`, every replica keeps the segments of an incomplete catch-up, because their messages are yet to be saved.
 ///
 /// # Errors
 /// As `restore`.
@@ -211,6 +212,7 @@ pub fn restore_all(
     count: u32,
     me: MemberId,
     declared_streams: &[(ShardId, QueueId)],
+    is_recovering: bool,
 ) -> Result<Vec<Option<Restored>>, StartError> {
     remove_temporary_files(&**store.fs(), store.dir());
     std::thread::scope(|scope| {
@@ -225,7 +227,7 @@ pub fn restore_all(
                 let is_sole_replica = members.is_some_and(|members| members.members() == [me]);
                 let own = declared_streams.iter().filter(|(shard, _)| *shard == shard_id);
                 let own: Vec<QueueId> = own.map(|(_, stream)| *stream).collect();
-                Ok(Some(restore(store, shard_id, is_sole_replica, &own)?))
+                Ok(Some(restore(store, shard_id, is_sole_replica, &own, is_recovering)?))
             })
         };
         let shards: Vec<_> = ShardId::all(count).map(restore).collect();
@@ -243,6 +245,7 @@ fn restore(
     shard_id: ShardId,
     is_sole_replica: bool,
     declared_streams: &[QueueId],
+    is_recovering: bool,
 ) -> Result<Restored, StorageError> {
     let group = shard_group(shard_id);
     let compacted = store.log().status(group).map_or(0, |status| status.compacted.0.0);
@@ -304,7 +307,10 @@ fn restore(
         // Its other segments stay until it is clear that no catch-up needs them.
         durable::retain(store, &restored.shard);
     } else {
-        account(store, group, &restored.shard);
+        account(store, &restored.shard);
+        if !is_recovering {
+            store.segments().release_uncounted(group);
+        }
     }
     Ok(restored)
 }

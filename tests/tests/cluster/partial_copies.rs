@@ -120,6 +120,15 @@ fn a_repaired_node_keeps_the_stream_messages_of_a_shard_that_is_recovered_during
 
 #[test]
 fn a_failover_saves_the_messages_that_the_standby_has_fetched() {
+    assert_failover_saves_fetched_messages(&[]);
+}
+
+#[test]
+fn a_failover_with_accept_damage_saves_the_messages_that_the_standby_has_fetched() {
+    assert_failover_saves_fetched_messages(&["--accept-damage"]);
+}
+
+fn assert_failover_saves_fetched_messages(options: &[&str]) {
     const STANDBY: usize = 3;
     let mut cluster = Cluster::start_with(CONFIG);
     fill(cluster.node(0), "quorum");
@@ -132,6 +141,7 @@ fn a_failover_saves_the_messages_that_the_standby_has_fetched() {
 
     let (succeeded, output) = recover(&cluster, STANDBY, &["--accept-loss"]);
     assert!(succeeded, "{output}");
+    cluster.setup_mut(STANDBY).arguments.extend(options.iter().map(Into::into));
     cluster.start_one(STANDBY);
     assert!(assert_has_saved_prefix(cluster.node(STANDBY)) < MESSAGES, "the catch-up was incomplete");
 }
