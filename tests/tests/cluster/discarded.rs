@@ -175,9 +175,13 @@ fn large_messages_in(bytes: &[u8]) -> Vec<u64> {
 /// Corrupts one large message of node a. The start reads only the newest log file, so it does not find that corruption.
 fn corrupt_oldest_log_file(cluster: &Cluster, faults: Option<&mut DiskFaults>) -> PathBuf {
     let dir = cluster.setup(0).data_dir.clone().expect("each node has its own");
-    let oldest = files(&dir.join("log"), ".log").remove(0);
-    let offsets = large_messages_in(&fs::read(&oldest).expect("the file exists"));
-    let offset = offsets.last().expect("the oldest file has messages") + 100_000;
+    let with_message = |path: PathBuf| {
+        let start = large_messages_in(&fs::read(&path).expect("the file exists")).pop()?;
+        Some((path, start + 100_000))
+    };
+    // The first file can end before the first large message.
+    let (oldest, offset) =
+        files(&dir.join("log"), ".log").into_iter().find_map(with_message).expect("a file has messages");
     match faults {
         Some(faults) => faults.add_bad_block(&oldest, offset),
         None => flip(&oldest, offset),
