@@ -129,6 +129,8 @@ fn a_late_node_with_a_corrupt_log_saves_its_messages_before_the_repair() {
 
 /// More than two log files.
 const LARGE_MESSAGES: usize = 12;
+/// On a busy machine, the leases of the node can end before it has read all messages.
+const SETUP_ATTEMPTS: usize = 12;
 
 fn large_body(number: usize) -> String {
     format!("<large {number}>{}", ".".repeat(250_000))
@@ -136,7 +138,7 @@ fn large_body(number: usize) -> String {
 
 /// A stopped cluster in which only node a has the large messages. It is `None` if that node lost its leadership too early.
 fn try_stop_with_large_unreplicated_entries(prepare: impl Fn(usize, &mut Setup), queues: usize) -> Option<Cluster> {
-    let config = format!("{}cluster.election_timeout = 3000\n", CONFIG.replace("budget = 2MiB", "budget = 1GiB"));
+    let config = format!("{}cluster.election_timeout = 6000\n", CONFIG.replace("budget = 2MiB", "budget = 1GiB"));
     let mut cluster = Cluster::start_as(&config, prepare);
     cluster.is_whole();
     let node = cluster.node(0);
@@ -152,7 +154,7 @@ fn try_stop_with_large_unreplicated_entries(prepare: impl Fn(usize, &mut Setup),
         .iter_mut()
         .enumerate()
         .for_each(|(number, client)| _ = client.publish("amq.fanout", "", large_body(number)));
-    let (deadline, mut is_written) = (Instant::now() + STEP_DOWN_TIMEOUT, false);
+    let (deadline, mut is_written) = (Instant::now() + 2 * STEP_DOWN_TIMEOUT, false);
     eventually("the node writes the entries or steps down", || {
         let logs = files(&node.data_dir().join("log"), ".log").into_iter().filter_map(|path| fs::read(path).ok());
         let numbers_in = |bytes: Vec<u8>| {
@@ -191,8 +193,9 @@ fn corrupt_oldest_log_file(cluster: &Cluster, faults: Option<&mut DiskFaults>) -
 
 #[test]
 fn a_leader_that_cannot_send_a_corrupt_uncommitted_entry_repairs_itself() {
-    let mut cluster =
-        (0..5).find_map(|_| try_stop_with_large_unreplicated_entries(|_, _| (), 1)).expect("a stable leader");
+    let mut cluster = (0..SETUP_ATTEMPTS)
+        .find_map(|_| try_stop_with_large_unreplicated_entries(|_, _| (), 1))
+        .expect("a stable leader");
     let dir = corrupt_oldest_log_file(&cluster, None);
     // Node a has the longest log, and the first election waits for it.
     (0..3).for_each(|number| cluster.configure(number, "cluster.full_restart_timeout = 60000"));
@@ -215,7 +218,7 @@ fn a_leader_that_cannot_send_a_corrupt_uncommitted_entry_repairs_itself() {
 
 fn assert_saves_around_corruption(is_bad_block: bool) {
     let Some(mut faults) = DiskFaults::new() else { return };
-    let mut cluster = (0..5)
+    let mut cluster = (0..SETUP_ATTEMPTS)
         .find_map(|_| try_stop_with_large_unreplicated_entries(|_, setup| faults.attach(setup), 1))
         .expect("a stable leader");
     cluster.begin_to_start(1);
@@ -256,7 +259,8 @@ fn a_late_node_saves_fanout_messages_without_filling_its_disk() {
         };
         Some(try_stop_with_large_unreplicated_entries(prepare, QUEUES).map(|cluster| (disk, cluster)))
     };
-    let Some(stopped) = (0..5).map(attempt).find(|it| !matches!(it, Some(None))).expect("a stable leader") else {
+    let Some(stopped) = (0..SETUP_ATTEMPTS).map(attempt).find(|it| !matches!(it, Some(None))).expect("a stable leader")
+    else {
         return;
     };
     let (_disk, mut cluster) = stopped.expect("the attempt has succeeded");
