@@ -3,12 +3,14 @@
 //! The queue keeps a fixed-size digest of each key, so it needs no bodies. A key is free again when its message is settled or
 //! dead-lettered. It is also free when its message has expired and no consumer holds it, because the removal can come much later.
 //!
+//! The queue drops a duplicate only if it is certain that the first message was still present. Otherwise the later message takes over the key.
+//!
 //! A message that a mover has picked keeps its key, and its copy can return before the mover acknowledges it. The queue cannot tell that
 //! copy from another duplicate. It therefore keeps the original if it may have dropped any duplicate since the pick.
 
 use crate::collections::{SequenceMap, SortedSet};
 use crate::slot::State;
-use crate::{Intervals, Machine, Message, Sequence, Stamp};
+use crate::{Intervals, Machine, Message, Order, Overflow, Sequence, Stamp};
 
 /// A collision-resistant digest of a deduplication key.
 pub type KeyDigest = [u8; 16];
@@ -37,7 +39,7 @@ struct ExpiringKey {
 /// The keys in use. `digests` and `by_message` have the same entries.
 #[derive(Debug, Default)]
 pub(crate) struct Keys {
-    digests: SortedSet<KeyDigest>,
+    digests: SortedSet<(KeyDigest, u64)>,
     by_message: SequenceMap<KeyDigest>,
     /// The keys whose messages had a deadline when they were registered.
     expiring: SortedSet<ExpiringKey>,
@@ -51,8 +53,9 @@ impl Keys {
         sets + self.by_message.memory_bytes()
     }
 
-    fn contains(&self, digest: KeyDigest) -> bool {
-        self.digests.first_from(digest) == Some(digest)
+    /// The message that has this key.
+    fn owner(&self, digest: KeyDigest) -> Option<Sequence> {
+        self.digests.first_from((digest, 0)).filter(|(found, _)| *found == digest).map(|(_, number)| Sequence(number))
     }
 
     fn expiring(&self, digest: KeyDigest) -> Option<ExpiringKey> {
@@ -73,7 +76,7 @@ impl Keys {
     pub(crate) fn keep_only(&mut self, kept: &Intervals) -> Self {
         let old = std::mem::take(self);
         for (number, &digest) in kept.runs().iter().flat_map(|&(first, last)| old.by_message.range(first, last)) {
-            self.digests.insert(digest);
+            self.digests.insert((digest, number));
             self.by_message.insert(number, digest);
             old.expiring(digest).into_iter().for_each(|key| self.expiring.insert(key));
         }
@@ -89,18 +92,46 @@ impl Machine {
     /// Whether a TTL or a length limit is about to remove messages, and this new message has the key of any message in the queue.
     #[inline]
     pub(crate) fn may_duplicate_removed(&self, message: &Message, now: u64) -> bool {
-        let is_taken = |digest| self.upkeep.as_ref().is_some_and(|upkeep| upkeep.keys.contains(digest));
+        let is_taken = |digest| self.upkeep.as_ref().is_some_and(|upkeep| upkeep.keys.owner(digest).is_some());
         self.settings.deduplicates()
             && (self.must_drop_head() || self.next_expiry().is_some_and(|at| at <= now))
             && self.digest_of(message).is_some_and(is_taken)
     }
 
-    /// The message that has this key, if it has expired and is not held.
-    fn expired_with_key(&self, digest: KeyDigest, now: u64) -> Option<Sequence> {
-        let ExpiringKey { number, enqueued_at_ms, ttl_ms, .. } = self.upkeep.as_ref()?.keys.expiring(digest)?;
-        let deadline = self.lifetimes().deadline(Sequence(number), Stamp { enqueued_at_ms, ttl_ms, priority: None })?;
-        let is_held = self.slots.get(number).is_some_and(|slot| slot.state == State::Held);
-        (deadline <= now && !is_held).then_some(Sequence(number))
+    /// Whether the message that has this key has expired.
+    fn has_key_expired(&self, digest: KeyDigest, now: u64) -> bool {
+        let expiring = self.upkeep.as_ref().and_then(|upkeep| upkeep.keys.expiring(digest));
+        let deadline = expiring.and_then(|ExpiringKey { number, enqueued_at_ms, ttl_ms, .. }| {
+            self.lifetimes().deadline(Sequence(number), Stamp { enqueued_at_ms, ttl_ms, priority: None })
+        });
+        deadline.is_some_and(|deadline| deadline <= now)
+    }
+
+    /// Whether an earlier leader may have applied the settlement of `first` before `later` arrived. The consumer's node repeats that
+    /// settlement after its report, and it can arrive after any number of publishes.
+    fn may_be_settled_before(&self, first: Sequence, later: Sequence) -> bool {
+        let is_adopted = self.slots.get(first.0).is_some_and(|slot| slot.state == State::Held && slot.is_adopted());
+        first < self.reservation.marked && (is_adopted || self.reservation.awaits_reports || later < self.begun.0)
+    }
+
+    /// Whether a postponed enforcement of the length limit may drop the ready message `first` in favour of those before `later`.
+    fn may_be_displaced_before(&self, first: Sequence, later: Sequence) -> bool {
+        let Some(limits) = self.settings.limits.as_deref() else { return false };
+        let drops_oldest = limits.order == Order::Arrival && self.groups().is_none();
+        let is_within_limit =
+            limits.max_length_bytes.is_none() && limits.max_length.is_some_and(|max| later.0 - first.0 <= max);
+        limits.overflow == Overflow::DropHead
+            && self.exceeds_limits(self.ready.len(), self.ready_body_bytes())
+            && !(drops_oldest && is_within_limit)
+    }
+
+    /// Whether the message `first` keeps its key, so that `later` is a duplicate.
+    fn keeps_key(&self, digest: KeyDigest, first: Sequence, later: Sequence, now: u64) -> bool {
+        let state = self.slots.get(first.0).map_or(State::Ready, |slot| slot.state);
+        let may_have_left = self.may_be_settled_before(first, later)
+            || (state != State::Held && self.has_key_expired(digest, now))
+            || (state == State::Ready && first < later && self.may_be_displaced_before(first, later));
+        !may_have_left
     }
 
     /// Registers the key of a message, if it has one. Returns `false` if another message has that key.
@@ -110,16 +141,16 @@ impl Machine {
         if is_leaving || self.need_upkeep().keys.by_message.get(sequence.0).is_some() {
             return true;
         }
-        if let Some(expired) = self.expired_with_key(digest, now) {
-            self.release_key(expired);
+        if let Some(first) = self.need_upkeep().keys.owner(digest) {
+            if self.keeps_key(digest, first, sequence, now) {
+                self.need_upkeep().keys.clear_removable(digest);
+                return false;
+            }
+            self.release_key(first);
         }
         let can_expire = self.lifetimes().deadline(sequence, stamp).is_some();
         let keys = &mut self.need_upkeep().keys;
-        if keys.contains(digest) {
-            keys.clear_removable(digest);
-            return false;
-        }
-        keys.digests.insert(digest);
+        keys.digests.insert((digest, sequence.0));
         keys.by_message.insert(sequence.0, digest);
         if can_expire {
             let Stamp { enqueued_at_ms, ttl_ms, .. } = stamp;
@@ -153,7 +184,7 @@ impl Machine {
         if let Some(upkeep) = &mut self.upkeep
             && let Some(digest) = upkeep.keys.by_message.remove(sequence.0)
         {
-            upkeep.keys.digests.remove(digest);
+            upkeep.keys.digests.remove((digest, sequence.0));
             upkeep.keys.clear_removable(digest);
             if let Some(key) = upkeep.keys.expiring(digest) {
                 upkeep.keys.expiring.remove(key);

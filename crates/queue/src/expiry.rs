@@ -168,7 +168,7 @@ impl Machine {
 
     // ---- length -----------------------------------------------------------------------------------------------------
 
-    fn exceeds_limits(&self, messages: u64, bytes: u64) -> bool {
+    pub(crate) fn exceeds_limits(&self, messages: u64, bytes: u64) -> bool {
         let Some(limits) = self.settings.limits.as_deref() else { return false };
         limits.max_length.is_some_and(|max| messages > max) || limits.max_length_bytes.is_some_and(|max| bytes > max)
     }

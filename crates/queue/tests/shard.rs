@@ -854,3 +854,92 @@ fn a_new_leader_keeps_a_message_whose_key_belongs_to_an_expired_one() {
     let all: Vec<String> = (0..2).flat_map(|_| story.get(true)).collect();
     assert_eq!(all, ["got b1 left 1", "got a2 left 0"]);
 }
+
+/// A new leader of a deduplicating queue with these messages. An earlier leader may have delivered the first `reserved` of them.
+fn elected_with(bodies: &[&str], reserved: u64, limits: QueueLimits) -> Story {
+    let settings = deduplicating(true, limits);
+    let mut story = Story::with(settings.clone());
+    let message = |body: &&str| (Message::from_parts(b"\0\0", b"\0\0", body.as_bytes()), Stamp::default());
+    story.gate.disk.insert(1, bodies.iter().map(message).collect());
+    let count = bodies.len() as u32;
+    let chunk = Chunk { count, bytes: 10 * count, file: 1, offset: 1, length: 9, ..Chunk::default() };
+    let machine = Machine::restore(QUEUE, settings, Sequence(count.into()), Sequence(reserved), vec![chunk], &[]);
+    story.shard.restore(QUEUE, machine);
+    story.shard.await_reports();
+    story.shard.begin(0, 0, false);
+    story.shard.hand_out_freely();
+    story
+}
+
+impl Story {
+    fn commit(&mut self, body: &str) {
+        let (message, stamp) = (Message::from_parts(b"\0\0", b"\0\0", body.as_bytes()), Stamp::default());
+        let offset = self.gate.disk.len() as u32 + 1;
+        self.gate.disk.insert(offset, vec![(message.clone(), stamp)]);
+        let chunk = Chunk { count: 1, bytes: 10, file: 1, offset, length: 9, ..Chunk::default() };
+        let (targets, origin) = (&[QUEUE], (1, offset.into(), 0));
+        let committed = CommittedMessage { targets, message, stamp, chunk, may_cache: true, may_deliver: true, origin };
+        self.shard.enqueue_logged(committed, &mut self.gate, &mut Vec::new());
+        self.run(Vec::new());
+    }
+
+    fn report_holding(&mut self, sequence: u64) {
+        let held = Intervals::one(Sequence(sequence));
+        self.shard.adopt(&Holding { queue: QUEUE, consumer: consumer(1), spec: None, arrival: 0, held });
+    }
+
+    fn remaining_bodies(&mut self) -> Vec<String> {
+        self.shard.end_reports();
+        self.run(Vec::new());
+        let body = |reply: &String| reply.split(' ').nth(1).expect("a body").trim_end_matches('!').to_owned();
+        (0..self.ready_and_unacked().0).flat_map(|_| self.get(true)).map(|reply| body(&reply)).collect()
+    }
+}
+
+#[test]
+fn a_new_leader_keeps_a_logged_message_that_follows_a_repeated_acknowledgement() {
+    let mut story = elected_with(&["a1", "b1", "a2", "b2"], 1, QueueLimits::default());
+    story.report_holding(0);
+    story.shard.end_reports();
+    story.run(Vec::new());
+    story.settle(1, Outcome::Ack, &[0]);
+    assert_eq!(story.remaining_bodies(), ["b1", "a2"]);
+}
+
+#[test]
+fn a_publish_can_overtake_the_report_or_the_repeated_acknowledgement_of_its_key() {
+    for overtakes_report in [false, true] {
+        let mut story = elected_with(&["a1", "b1"], 1, QueueLimits::default());
+        if !overtakes_report {
+            story.report_holding(0);
+            story.shard.end_reports();
+        }
+        story.run(Vec::new());
+        ["a2", "a3", "b2"].into_iter().for_each(|body| story.commit(body));
+        story.report_holding(0);
+        story.settle(1, Outcome::Ack, &[0]);
+        assert_eq!(story.remaining_bodies(), ["b1", "a2"], "{overtakes_report}");
+    }
+}
+
+#[test]
+fn a_message_that_no_node_reports_keeps_its_key() {
+    let mut story = elected_with(&["a1"], 1, QueueLimits::default());
+    story.shard.end_reports();
+    story.run(Vec::new());
+    story.commit("a2");
+    assert_eq!(story.remaining_bodies(), ["a1"]);
+}
+
+#[test]
+fn a_message_whose_drop_is_postponed_gives_up_its_key() {
+    let limits = || QueueLimits { max_length: Some(2), ..QueueLimits::default() };
+    let mut scanning = elected_with(&["a1", "b1", "c1", "a2", "a3"], 0, limits());
+    assert_eq!(scanning.remaining_bodies(), ["c1", "a2"]);
+
+    // The limit waits for the node that may hold the first message.
+    let mut waiting = elected_with(&["z1"], 1, limits());
+    waiting.run(Vec::new());
+    ["a1", "b1", "c1", "a2", "a3"].into_iter().for_each(|body| waiting.commit(body));
+    assert_eq!(waiting.remaining_bodies(), ["c1", "a2"]);
+}
