@@ -202,7 +202,7 @@ pub fn stored_shard_count(store: &Store, initial: u32) -> u32 {
 /// Recovers the replicas of `count` shards, in parallel. Returns `None` for a closed replica, and completes its deletion. It does the
 /// same for a shard that was added after the `initial` ones and that this node has never stored.
 /// If corruption is accepted, `declared_streams` names the streams that a shard must keep even if it has lost its record of them.
-/// While the node `is_recovering`, every replica keeps the segments of an incomplete catch-up, because their messages are yet to be saved.
+/// While the node `is_recovering`, every replica keeps the data of an incomplete catch-up, because its messages are yet to be saved.
 ///
 /// # Errors
 /// As `restore`.
@@ -284,7 +284,7 @@ fn restore(
     } else if !store.accepts_damage() {
         restored.applied = durable::replay_own(store, shard_id, stored, &mut restored.shard, &mut restored.runs)?;
     }
-    restored.staged = restore_streams(store, shard_id, &restored.streams, is_replicated)
+    let staged = restore_streams(store, shard_id, &restored.streams, is_replicated, is_recovering)
         .map_err(|error| error.downcast().unwrap_or_else(StorageError::io("read", store.dir().join("streams"))))?;
     if store.accepts_damage() {
         appends::delete_newer_streams(store, shard_id, restored.applied)?;
@@ -296,6 +296,7 @@ fn restore(
         let ended = streams.extract_if(.., |(queue, _)| shard.queue(*queue).is_none());
         ended.for_each(|(queue, _)| store.streams().delete(queue.0));
     }
+    restored.staged = staged;
     let (fs, dir) = (&**store.fs(), store.dir());
     restored.deletions = EarlyDeletions::load(fs, dir, shard_id)?;
     if is_replicated && restored.deletions.has_any_up_to(stored) {
@@ -331,11 +332,14 @@ fn restore_streams(
     shard_id: ShardId,
     states: &StreamStates,
     is_replicated: bool,
+    is_recovering: bool,
 ) -> io::Result<Vec<QueueId>> {
-    if !is_replicated {
+    if !is_replicated && !is_recovering {
         remove_checkpoint(store, shard_id)?;
     }
     let mut checkpoint: BTreeMap<QueueId, State> = read_checkpoint(store, shard_id).into_iter().collect();
+    // A stream that was restored with all chunks of its files already has the staged ones.
+    checkpoint.retain(|queue, _| store.streams().find(queue.0).is_none());
     let staged = checkpoint.keys().copied().collect();
     let restore = |queue: QueueId, state: State, staged_end: u64| {
         if is_replicated {

@@ -120,22 +120,29 @@ fn a_repaired_node_keeps_the_stream_messages_of_a_shard_that_is_recovered_during
 
 #[test]
 fn a_failover_saves_the_messages_that_the_standby_has_fetched() {
-    assert_failover_saves_fetched_messages(&[]);
+    assert_failover_saves_fetched_messages("quorum", &[]);
 }
 
 #[test]
 fn a_failover_with_accept_damage_saves_the_messages_that_the_standby_has_fetched() {
-    assert_failover_saves_fetched_messages(&["--accept-damage"]);
+    assert_failover_saves_fetched_messages("quorum", &["--accept-damage"]);
 }
 
-fn assert_failover_saves_fetched_messages(options: &[&str]) {
+#[test]
+fn a_failover_with_accept_damage_saves_the_stream_chunks_that_the_standby_has_fetched() {
+    assert_failover_saves_fetched_messages("stream", &["--accept-damage"]);
+}
+
+fn assert_failover_saves_fetched_messages(kind: &str, options: &[&str]) {
     const STANDBY: usize = 3;
     let mut cluster = Cluster::start_with(CONFIG);
-    fill(cluster.node(0), "quorum");
+    fill(cluster.node(0), kind);
     cluster.nodes().into_iter().for_each(await_compaction);
     join(&mut cluster, "d", &format!("{CONFIG}cluster.standby = true\ncatch_up.max_rate = 200KB\n"), 0);
-    let segments = cluster.node(STANDBY).data_dir().join("segments");
-    eventually("the standby has fetched messages", || !files(&segments, ".segment").is_empty());
+    let dir = cluster.node(STANDBY).data_dir();
+    eventually("the standby has fetched messages", || {
+        !files(&dir.join("segments"), ".segment").is_empty() || !files(&dir, ".streams").is_empty()
+    });
     (0..STANDBY).for_each(|node| cluster.kill(node));
     cluster.stop(STANDBY);
 
