@@ -3,8 +3,8 @@
 //! Raft replaces only entries that were never committed. That holds only if no other voter has lost entries, and a member cannot
 //! always tell. A member that does not know of a commit therefore reports such entries, and ignores the leader until they are saved.
 //!
-//! A snapshot replaces a log without comparing it. A leader therefore remembers where the terms began that were elected while a
-//! member was absent. It sends these positions as empty appends before each snapshot, and the member compares them with its log.
+//! A snapshot replaces a log without comparing it. A leader therefore remembers where the last terms began.
+//! It sends these positions as empty appends before each snapshot, and the member compares them with its log.
 
 use std::collections::BTreeSet;
 

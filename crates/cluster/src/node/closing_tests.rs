@@ -415,3 +415,17 @@ fn a_founder_proves_an_entry_that_it_compacted_before_the_recovery() {
     cluster.run();
     assert!(cluster.nodes[1].has_committed_entry(GROUP, last));
 }
+
+#[test]
+fn a_compacted_entry_of_another_history_is_recognized_although_no_member_was_disconnected() {
+    let mut cluster = Cluster::new();
+    let copied = cluster.nodes[2].last_position(GROUP).unwrap();
+    assert!(cluster.nodes[0].transfer_leader(GROUP, member(1)));
+    cluster.run();
+    let node = &mut cluster.nodes[1];
+    let GroupView { applied, term: Term(term), .. } = node.view(GROUP).unwrap();
+    node.record_term_starts();
+    assert!(applied.0 > copied.index && node.compact(GROUP, applied, cluster.now) == applied);
+    assert!(!node.lacks(GROUP, copied));
+    assert!(node.lacks(GROUP, crate::Position { min_term: term, max_term: term, ..copied }));
+}

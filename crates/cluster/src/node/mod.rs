@@ -402,14 +402,14 @@ impl Node {
         self.with_group(group, |group, _| group.superseded_saved(is_saved));
     }
 
-    /// Records the current term of each group that has a disconnected member, or whose former members may still join its epoch.
+    /// Records the current term of each group that has other members, or whose former members may still join its epoch. A connected
+    /// member can need the record too, because its disk can be restored later.
     /// Returns all recorded terms, for the application to store.
     pub fn record_term_starts(&self) -> Vec<(GroupId, crate::TermStart)> {
         let mut starts = Vec::new();
         for (&id, group) in &self.groups {
             let mut group = group.lock();
-            let is_disconnected = |&member: &MemberId| member != self.me && !self.peers.is_up(member);
-            if group.has_epoch_start() || group.configuration().members().iter().any(is_disconnected) {
+            if group.has_epoch_start() || group.configuration().members().len() > 1 {
                 group.record_term_start();
             }
             starts.extend(group.term_starts().iter().map(|&start| (id, start)));

@@ -1,4 +1,4 @@
-//! Stores where terms began while a member was absent, so that the member can compare its log even after a compaction.
+//! Stores where the last terms began, so that an absent or restored member can compare its log even after a compaction.
 //!
 //! The snapshot `term-starts` has one record for each term: its group, its first index and its number (u64 each, little endian).
 //! It follows a record of the same form for the preceding entry, whose group has [`PREDECESSOR_FLAG`].
