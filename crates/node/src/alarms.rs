@@ -482,7 +482,7 @@ impl Alarms {
             self.disconnected_bytes.store(0, Ordering::Relaxed);
         }
         self.shards.body_cache().set_disk_short(disk_is_short);
-        self.shards.store().log().set_space_low(disk_is_short);
+        self.shards.store().log().set_disk_alarm(self.settings.disk_free_limit_bytes.bytes(), disk_is_short);
         self.shards.body_cache().set_cluster_alarms(self.memory_alarm.load(Ordering::Relaxed), self.is_disk_short());
         self.shards.set_disk_alarm(self.is_disk_short());
         let others = self.shards.peers().alarms_of_replicas();

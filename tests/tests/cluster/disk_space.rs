@@ -476,3 +476,44 @@ fn the_first_start_repairs_a_corrupt_log_on_a_full_disk() {
     disk.empty();
     Wire::open(&starting.end().expect("the node starts")).has_ready("queue", 100);
 }
+
+#[test]
+fn a_snapshot_that_a_standby_cannot_complete_does_not_raise_the_disk_alarm_of_the_leader() {
+    const BACKLOG: usize = 100;
+    let Some(disk) = SmallDisk::mount(80) else { return };
+    let mut cluster = Cluster::empty();
+    cluster.start_single_with("a", "message_log.file_size = 1MiB\ndisk_free_limit.absolute = 54MiB\n");
+    cluster.stop(0);
+    cluster.setup_mut(0).data_dir = Some(disk.data_dir());
+    cluster.start_one(0);
+    declare(cluster.node(0));
+    fill_one(cluster.node(0), "queue", 0..BACKLOG, body);
+    await_compaction(cluster.node(0));
+    crate::scaling::join(&mut cluster, "b", "cluster.standby = true\ncatch_up.max_rate = 1KiB\n", 0);
+    eventually("the catch-up begins", || cluster.node(1).log().contains("receiving a snapshot from the leader"));
+
+    let mut client = Wire::open(cluster.node(0));
+    // The snapshot keeps these unacknowledged messages.
+    (0..BACKLOG).for_each(|_| assert!(client.get("queue").is_some()));
+    client.call(confirm::Select::default());
+    let newest = newest_log_file(&disk.data_dir());
+    // These messages take more than half of the space above the limit, and less than all of it.
+    for tag in 1..=3400 {
+        client.publish("", "queue", "x".repeat(5000));
+        client.all_confirmed(tag..=tag);
+        assert!(client.take_text("queue").is_some());
+    }
+    eventually("the leader compacts its log", || !newest.exists());
+    let log = cluster.node(0).log();
+    assert!(!log.contains("disk resource limit alarm set"), "{log}");
+}
+
+#[test]
+fn a_standby_that_joins_with_a_disk_alarm_blocks_no_publisher() {
+    let mut cluster = Cluster::start();
+    crate::scaling::join(&mut cluster, "d", "cluster.standby = true\ndisk_free_limit.absolute = 1000TB\n", 0);
+    eventually("the standby has all data", || cluster.status(0).matches("has all data").count() == 4);
+    for node in cluster.nodes() {
+        assert!(!node.log().contains("disk resource limit alarm set"), "{}", node.log());
+    }
+}

@@ -80,14 +80,14 @@ impl Node {
     }
 
     /// Abandons the snapshot on offer if it keeps the log from being compacted up to `up_to`, and the group has a majority without
-    /// its receivers. A transfer to a frozen disk or over a slow link could otherwise fill this node's disk.
+    /// its receivers. A transfer to a frozen disk or over a slow link could otherwise fill this node's disk, and so could an offer that outlasts its transfers.
     pub fn abandon_outdated_snapshot(&mut self, group: GroupId, up_to: Index) {
         let Some(snapshot) = self.transfers.offers.get(&group).map(|offer| offer.snapshot) else { return };
         let sending = self.transfers.sending.keys().filter(|(of, _)| *of == group);
         let receivers: Vec<MemberId> = sending.map(|(_, to)| *to).collect();
         let is_other = |voter| voter == self.me || self.peers.is_up(voter) && !receivers.contains(&voter);
         let has_majority = self.groups.get(&group).is_some_and(|it| it.lock().configuration().quorum(is_other));
-        if snapshot.index < up_to && !receivers.is_empty() && has_majority {
+        if snapshot.index < up_to && has_majority {
             self.abandon_snapshot(group, snapshot);
         }
     }

@@ -92,9 +92,10 @@ impl ReplicatedMetadata {
         let age = compaction.saved_at.elapsed();
         let is_cheap = compaction.saved_bytes as f64 <= age.as_secs_f64() * SAVED_BYTES_PER_SECOND;
         let log = self.shards.store().log();
-        let is_due = all_have_it && is_cheap || age >= KEEP_FOR || log.admission() != Admission::Open;
+        let lacks_space = || log.admission() != Admission::Open || log.must_free_dead_space();
         let retained = log.most_retentive_groups();
-        if is_due && retained.is_some_and(|(groups, file)| groups.contains(&METADATA) && file < log.end().0) {
+        let keeps_files = retained.is_some_and(|(groups, file)| groups.contains(&METADATA) && file < log.end().0);
+        if keeps_files && (all_have_it && is_cheap || age >= KEEP_FOR || lacks_space()) {
             self.save();
         }
     }

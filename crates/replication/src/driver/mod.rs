@@ -144,8 +144,13 @@ impl Driver {
     }
 
     fn status(&self) -> NodeMessage {
-        // The memory and the disk of a standby must not block the cluster's publishers.
-        let is_standby = self.peers.is_standby(self.peers.me());
+        // The memory and the disk of a standby must not block the cluster's publishers. That includes a new one that has no role yet.
+        let me = self.peers.me();
+        let votes = |group| {
+            let configuration = self.groups.view(group).map(|view| view.configuration);
+            configuration.is_some_and(|it| it.contains(me) && !it.learners.contains(&me))
+        };
+        let is_standby = self.peers.is_standby(me) || self.membership.wants_standby() && !self.groups.ids().any(votes);
         // A silent link does not show that its peer is running.
         let mut links = self.peers.connected();
         self.groups.inspect(|node| links.retain(|peer| !node.is_silent(*peer)));

@@ -90,16 +90,21 @@ impl Log {
         due.map(|last| *state.files.keys().next().expect("the collection is not empty")..=last)
     }
 
-    /// Reports whether the disk is below its free space limit. Compaction then frees all dead space, one file at a time.
-    pub fn set_space_low(&self, is_low: bool) {
+    /// Reports the disk's free space limit, and whether its alarm is set. Compaction then frees all dead space, one file at a time.
+    pub fn set_disk_alarm(&self, free_limit_bytes: u64, is_low: bool) {
+        self.shared.pool.free_limit_bytes.store(free_limit_bytes, Ordering::Relaxed);
         self.shared.pool.is_space_low.store(is_low, Ordering::Relaxed);
     }
 
-    /// Whether the dead space must be freed soon: it is larger than the free disk space, or publishers already wait for space.
+    /// Whether the dead space must be freed soon: it is larger than the free disk space above the limit, or publishers already wait for space.
     pub fn must_free_dead_space(&self) -> bool {
         let shared = &self.shared;
+        let limit = shared.pool.free_limit_bytes.load(Ordering::Relaxed);
         shared.pool.blocks_publishers()
-            || shared.fs.free_bytes(&shared.dir).is_ok_and(|free| free < self.excess_bytes(Some(0)))
+            || shared
+                .fs
+                .free_bytes(&shared.dir)
+                .is_ok_and(|free| free.saturating_sub(limit) < self.excess_bytes(Some(0)))
     }
 
     /// Makes compaction free the dead space in the current files, even if it is below the usual threshold.

@@ -49,6 +49,8 @@ pub(crate) struct Pool {
     is_awaited: AtomicBool,
     /// The disk is below its free space limit.
     pub(crate) is_space_low: AtomicBool,
+    /// That limit.
+    pub(crate) free_limit_bytes: AtomicU64,
     /// See [`super::Log::set_extra_free_bytes`].
     pub(crate) extra_free_bytes: AtomicU64,
     /// Bytes that the log has written.
@@ -159,6 +161,7 @@ impl Pool {
             making: Mutex::new(()),
             is_awaited: AtomicBool::new(false),
             is_space_low: AtomicBool::new(false),
+            free_limit_bytes: AtomicU64::new(0),
             extra_free_bytes: AtomicU64::new(0),
             written: AtomicU64::new(0),
             transit_bytes: AtomicU64::new(0),
