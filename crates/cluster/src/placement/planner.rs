@@ -18,6 +18,8 @@ pub const MAX_INCOMING_MOVES: usize = 2;
 pub const ROOM_PER_BYTE: u64 = 2;
 /// The weight of all queues of the cluster together, and likewise of all stored bytes.
 const WEIGHT_UNITS: u128 = 1 << 30;
+/// Fewer stored bytes have a proportionally lower weight. A few waiting messages would otherwise weigh as much as all queues.
+const FULL_WEIGHT_BYTES: u128 = 64 << 20;
 
 /// The last known state of a shard.
 #[derive(Clone, Debug, Default)]
@@ -219,11 +221,11 @@ impl Planner<'_> {
 
     /// A shard weighs its share of the queues plus its share of the stored bytes.
     fn choose_targets(&self, records: &mut Records) {
-        let share = |of: fn(&ShardReport) -> u64, report: &ShardReport| {
+        let share = |of: fn(&ShardReport) -> u64, min_total: u128, report: &ShardReport| {
             let total: u128 = self.reports.values().map(|report| u128::from(of(report))).sum();
-            (u128::from(of(report)) * WEIGHT_UNITS).div_ceil(total.max(1)) as u64
+            (u128::from(of(report)) * WEIGHT_UNITS).div_ceil(total.max(min_total)) as u64
         };
-        let weight = |report| share(|it| it.queues, report) + share(|it| it.bytes, report);
+        let weight = |report| share(|it| it.queues, 1, report) + share(|it| it.bytes, FULL_WEIGHT_BYTES, report);
         let shard = |(group, record): (&GroupId, &ShardRecord)| Shard {
             group: *group,
             weight: self.reports.get(group).map_or(0, weight),

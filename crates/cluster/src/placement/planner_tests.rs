@@ -151,6 +151,16 @@ fn growing_from_three_to_nine_nodes_copies_each_replica_at_most_once() {
 }
 
 #[test]
+fn only_a_large_backlog_outweighs_the_queues_of_other_shards() {
+    for (bytes, is_even) in [(10_000, true), (1 << 30, false)] {
+        let mut model = Model::new(6, 3, 1);
+        model.reports.iter_mut().for_each(|(group, it)| it.bytes = if *group == GroupId(1) { bytes } else { 0 });
+        model.converge();
+        assert_eq!(model.counts(true) == [6; 6], is_even, "{:?}", model.counts(true));
+    }
+}
+
+#[test]
 fn a_fully_replicated_cluster_only_deletes_copies() {
     let mut model = Model::new(9, 3, 2);
     let copies = model.converge();
