@@ -109,6 +109,22 @@ fn no_new_queue_goes_to_a_shard_whose_leader_has_just_lost_its_followers() {
 }
 
 #[test]
+fn no_new_queue_goes_to_a_shard_whose_followers_are_silent() {
+    let cluster = start(5, FACTOR_3);
+    let placed = await_placement(cluster.node(0), "abcde", 3);
+    let mut lost: Vec<usize> = names(&placed[0]["replicas"]).into_iter().map(number_of).collect();
+    let observer = cluster.node((0..5).find(|node| !lost.contains(node)).expect("two nodes have no replica"));
+    lost.retain(|node| Some(*node) != leader_of(&placed[0]));
+    cluster.node(lost[0]).freeze_while(|| {
+        cluster.node(lost[1]).freeze_while(|| {
+            // The fault is silence for more than an election timeout. The connections close only after five seconds.
+            std::thread::sleep(Duration::from_secs(2));
+            publish_to_all(observer, 2 * QUEUES, "confirmed");
+        });
+    });
+}
+
+#[test]
 fn reads_of_an_unavailable_stream_do_not_block_its_recovery() {
     const READERS: usize = 32;
     let mut cluster = start(5, &format!("{FACTOR_3}{WITH_API}"));

@@ -256,9 +256,10 @@ impl Membership {
             .unwrap_or_else(all)
     }
 
-    /// Tells whether this node is connected to a majority of a shard's voters. A leader remains known for seconds after it has lost them.
+    /// Tells whether this node receives messages from a majority of a shard's voters. A leader remains known for seconds after it has lost them.
     fn majority_check(&self) -> impl Fn(ShardId) -> bool {
-        let connected = self.peers.connected();
+        let mut connected = self.peers.connected();
+        self.groups.inspect(|node| connected.retain(|peer| !node.is_silent(*peer)));
         let is_reachable = move |member| member == self.peers.me() || connected.contains(&member);
         let reaches_all = self.peers.members().into_iter().chain(self.peers.leaving()).all(&is_reachable);
         move |shard| reaches_all || self.configuration(shard_group(shard)).quorum(&is_reachable)
