@@ -15,6 +15,7 @@ use amqp::{FieldTable, Properties};
 use auth_backends::Attempt;
 use connection::{BLOCK_BYTES, LocalConnection, SpooledOutput};
 use node::Node;
+use node::placement::PublishedSettings;
 use replication::FeatureLevel;
 use serde_json::Value;
 use shovel::{
@@ -58,7 +59,7 @@ impl Administration {
         }
     }
 
-    /// Says whether a shovel runs on this node, by virtual host and name, as all nodes decide it.
+    /// Tells by virtual host and name whether a shovel runs on this node. The virtual host of a static shovel is empty.
     fn placement(&self) -> impl Fn(&str, &str) -> bool {
         let me = self.node.peers().me();
         let mut nodes = self.node.membership().nodes();
@@ -66,9 +67,12 @@ impl Administration {
         nodes.retain(|node| node.is_running && !node.is_standby && !(node.wants_standby && knows_standbys));
         let is_minority = is_minority(&self.node);
         let frozen = self.node.peers().frozen_nodes();
+        let published = PublishedSettings::read(self.node.directory(), self.node.peers());
         move |vhost, name| {
+            let able =
+                nodes.iter().filter(|node| !(vhost.is_empty() && published.lacks_static_shovel(node.member, name)));
             // A node in maintenance or with a frozen disk is chosen only if there is no other.
-            let chosen = nodes.iter().max_by_key(|node| {
+            let chosen = able.max_by_key(|node| {
                 (!frozen.contains(&node.member), !node.is_draining, weight(vhost, name, &node.name))
             });
             !is_minority && chosen.is_some_and(|node| node.member == me)

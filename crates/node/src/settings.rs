@@ -168,7 +168,7 @@ pub struct Settings {
     pub interceptors: Interceptors,
     /// The limits of AMQP 1.0 connections.
     pub amqp10_limits: Amqp10Limits,
-    /// Static shovels: those of the configuration, which all nodes of a cluster share.
+    /// The static shovels of this node's configuration.
     pub shovels: Vec<shovel::StaticShovel>,
     /// The detail of the statistics of new channels.
     pub rates_mode: Adjustable<RatesMode>,

@@ -158,3 +158,26 @@ fn a_new_node_does_not_take_over_a_shovel_with_a_temporary_source_queue() {
         places.len() == 2 * SHOVELS && !places.iter().any(|place| place.starts_with('b'))
     });
 }
+
+#[test]
+fn a_static_shovel_runs_on_one_of_the_nodes_that_have_it() {
+    const SHOVELS: usize = 24;
+    let shovel = |number| {
+        format!(
+            r#"{{s{number}, [{{source, [{{uris, ["amqp://"]}}, {{queue, <<"from">>}}]}}, {{destination, [{{uris, ["amqp://"]}}]}}, {{reconnect_delay, 1}}]}}"#
+        )
+    };
+    let file = tempfile::NamedTempFile::new().expect("a temporary file");
+    let shovels: Vec<String> = (0..SHOVELS).map(shovel).collect();
+    std::fs::write(&file, format!("[{{rabbitmq_shovel, [{{shovels, [{}]}}]}}].", shovels.join(","))).expect("written");
+    let mut cluster = Cluster::start_as("", |number, setup| {
+        setup.environment.extend((number < 2).then(|| ("RABBITMQ_ADVANCED_CONFIG_FILE".into(), file.path().into())));
+    });
+    Wire::open(cluster.node(2)).call(queue_declare("from").with(|m| m.durable = true));
+    eventually("each shovel runs once", || places(cluster.node(2)).len() == SHOVELS);
+    cluster.kill(0);
+    eventually("all shovels run on the other node that has them", || {
+        let places = places(cluster.node(2));
+        places.len() == SHOVELS && places.iter().all(|place| place.starts_with('b'))
+    });
+}

@@ -74,6 +74,7 @@ impl ReplicatedMetadata {
         let (me, election_timeout_ms) =
             (self.peers.me(), u64::try_from(self.peers.election_timeout().as_millis()).ok());
         let mut own = PlacementSettings { election_timeout_ms, ..self.settings.placement.clone() };
+        own.set_static_shovels(self.settings.shovels.iter().map(|shovel| shovel.name.clone()).collect());
         // The values of a standby do not count. Those of a future standby would, and added shards are permanent.
         let is_future_standby =
             self.shards.membership().wants_standby() && !self.placement.stored.standbys.contains(&me);

@@ -7,7 +7,7 @@ pub(crate) mod planning;
 mod stored;
 mod zone_tag;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cluster::placement::{MIN_VOTERS, Rules};
@@ -31,10 +31,13 @@ const DEFAULT_REPLACE_AFTER_MS: u64 = 600_000;
 pub const MAX_NODE_TAGS: usize = 32;
 /// The limit of a tag's name and of its value, for the same reason.
 pub const MAX_NODE_TAG_BYTES: usize = 128;
+/// The limit of the JSON list of a node's static shovels, for the same reason. A node with more counts as having every shovel.
+const MAX_SHOVEL_LIST_BYTES: usize = 8 << 10;
 
 const NODE_PREFIX: &str = "node-";
 const LEADER_PREFIX: &str = "leader-";
 const ELECTION_TIMEOUT_FIELD: &str = "election_timeout_ms";
+const STATIC_SHOVELS_FIELD: &str = "static_shovels";
 
 /// The placement settings of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -53,6 +56,8 @@ pub struct PlacementSettings {
     pub replace_after_ms: Option<u64>,
     /// `cluster.election_timeout`. Only published settings have it, and earlier releases do not publish it.
     pub election_timeout_ms: Option<u64>,
+    /// The names of the node's static shovels. The same applies to them.
+    pub static_shovels: Option<BTreeSet<String>>,
 }
 
 /// The cluster's settings for partial replication. The largest value among the nodes applies, and a missing key counts as its default.
@@ -74,6 +79,11 @@ impl PlacementSettings {
         self.replication_factor.unwrap_or(DEFAULT_REPLICATION_FACTOR).max(self.voters.unwrap_or(MIN_VOTERS))
     }
 
+    /// Sets the static shovels, unless their list is too long to publish.
+    pub(crate) fn set_static_shovels(&mut self, names: BTreeSet<String>) {
+        self.static_shovels = Some(names).filter(|names| json!(names).to_string().len() <= MAX_SHOVEL_LIST_BYTES);
+    }
+
     /// The change that publishes these settings as those of `member`.
     pub(crate) fn publish(&self, member: MemberId) -> AdminOp {
         let mut value = json!({"tags": self.tags, "zone_tag": self.zone_tag, "voters": self.voters});
@@ -87,6 +97,9 @@ impl PlacementSettings {
             .into_iter()
             .filter(|(_, number)| number.is_some())
             .for_each(|(key, number)| value[key] = number.into());
+        if let Some(names) = &self.static_shovels {
+            value[STATIC_SHOVELS_FIELD] = json!(names);
+        }
         AdminOp::SetParameter { component: PLACEMENT.into(), name: node_key(member), value: value.to_string().into() }
     }
 
@@ -102,6 +115,9 @@ impl PlacementSettings {
             shards: value["shards"].as_u64().map(|shards| shards.min(ShardId::MAX_COUNT.into()) as u32),
             replace_after_ms: value["replace_after_ms"].as_u64(),
             election_timeout_ms: value[ELECTION_TIMEOUT_FIELD].as_u64(),
+            static_shovels: value[STATIC_SHOVELS_FIELD]
+                .as_array()
+                .map(|names| names.iter().filter_map(Value::as_str).map(str::to_owned).collect()),
         }
     }
 }
@@ -142,6 +158,11 @@ impl PublishedSettings {
         let of =
             |member| Some((member, PlacementSettings::from_json(parameters.get("", PLACEMENT, &node_key(member))?)));
         Self(members.into_iter().filter_map(of).collect())
+    }
+
+    /// Whether a member is known to be configured without this static shovel.
+    pub fn lacks_static_shovel(&self, member: MemberId, name: &str) -> bool {
+        self.0.get(&member).and_then(|node| node.static_shovels.as_ref()).is_some_and(|names| !names.contains(name))
     }
 
     fn without_standbys(&self, stored: &StoredPlacement) -> Vec<&PlacementSettings> {
