@@ -436,3 +436,31 @@ fn any_voter_is_elected_if_the_one_with_the_newest_log_cannot_be() {
     let log = |number| fs::read_to_string(data_dir(&cluster, number).join("node.log")).expect("the node has logged");
     assert!((1..4).any(|number| log(number).contains("electing any voter")));
 }
+
+#[test]
+fn the_standby_of_a_restored_single_node_stops_instead_of_mixing_the_histories() {
+    let mut cluster = Cluster::empty();
+    cluster.start_single("a");
+    publish(cluster.node(0), "first");
+    join(&mut cluster, "b", "cluster.standby = true\n", 0);
+    let await_standby = |cluster: &Cluster| {
+        eventually("the standby has all data", || cluster.status(0).matches("has all data").count() == 2)
+    };
+    await_standby(&cluster);
+    let backup = tempfile::tempdir().expect("a temporary directory");
+    let backup = backup.path().join("copy");
+    cluster.stop(0);
+    copy(&data_dir(&cluster, 0), &backup);
+    cluster.start_one(0);
+    publish(cluster.node(0), "discarded");
+    await_standby(&cluster);
+
+    cluster.lose_disk(0);
+    copy(&backup, &data_dir(&cluster, 0));
+    let _restored = cluster.node(1).freeze_while(|| {
+        let restored = Node::start_as(cluster.setup(0).clone());
+        (0..5).for_each(|_| publish(&restored, "new"));
+        restored
+    });
+    eventually("the standby stops", || cluster.node(1).log().contains("diverges"));
+}

@@ -6,8 +6,8 @@
 //! The commit index is written lazily, so after a crash the last entries may be committed without this member knowing it. Normally Raft
 //! protects them. Once a member is known to be restored ([`Group::distrust_leaders`]), they are treated as committed.
 
-use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
+use raft::{INVALID_ID, StateRole};
 use storage::Index;
 
 use super::{Group, Position};
@@ -164,6 +164,15 @@ impl Group {
         let is_request =
             |message: &&mut Message| message.get_msg_type() == MessageType::MsgRequestVote && message.term == term;
         raft.msgs.iter_mut().filter(is_request).for_each(|request| request.term += skipped);
+    }
+
+    /// The same for a restarted sole voter, which is never seen as a candidate. Only a learner can have the terms that it has forgotten.
+    /// Without one, the term stays low, so that the leader of members that joined after the copy can [stop](Fault::RanAlone) this member.
+    pub(super) fn skip_terms_of_sole_voter(&mut self) {
+        if self.inherited.is_some() && !self.configuration().learners.is_empty() {
+            let term = self.term() + self.next_random() % MAX_SKIPPED_TERMS;
+            self.raft.raft.become_follower(term, INVALID_ID);
+        }
     }
 
     /// A candidate with another history gets no vote. If it won, the members that agree with each other would have to stop.
