@@ -578,3 +578,11 @@ fn read_stream(node: &Node, count: u64) {
         assert_eq!((said, number_in(&message.body)), (Some(&AMQPValue::LongLongInt(offset.cast_signed())), offset + 1));
     }
 }
+
+#[test]
+fn a_volume_that_is_too_small_for_a_new_node_is_explained() {
+    let Some(disk) = SmallDisk::mount(100) else { return };
+    let refusal = Node::try_start(setup(&disk, "")).err().expect("the log does not fit");
+    assert!(refusal.reason().contains("message_log.file_size"), "{}", refusal.reason());
+    Wire::open(&Node::start_as(setup(&disk, "message_log.file_size = 16MiB\n")));
+}
