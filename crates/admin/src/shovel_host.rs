@@ -304,12 +304,8 @@ impl Host for ShovelHost {
 
     fn remote_shovels(&self) -> RemoteStatus<'_> {
         Box::pin(async {
-            let Some(shared) = self.0.upgrade() else { return (Vec::new(), true) };
-            let mut admin = Admin::in_a_hurry(&shared);
-            let rows = admin.with_others(Vec::new(), &Request::Shovels).await;
-            // The shovels of a node that is down must start elsewhere.
-            let nodes = shared.node.membership().nodes();
-            (rows, !nodes.iter().any(|node| node.is_running && admin.silent_nodes().contains(&node.name)))
+            let Some(shared) = self.0.upgrade() else { return Vec::new() };
+            Admin::in_a_hurry(&shared).with_others(Vec::new(), &Request::Shovels).await
         })
     }
 

@@ -114,7 +114,7 @@ pub struct Binding {
 pub type Connecting<'a> = Pin<Box<dyn Future<Output = Result<LocalStream, Error>> + Send + 'a>>;
 
 /// The result of [`Host::remote_shovels`].
-pub type RemoteStatus<'a> = Pin<Box<dyn Future<Output = (Vec<serde_json::Map<String, Value>>, bool)> + Send + 'a>>;
+pub type RemoteStatus<'a> = Pin<Box<dyn Future<Output = Vec<serde_json::Map<String, Value>>> + Send + 'a>>;
 
 /// How brokers are reached.
 pub trait Network: Send + Sync + 'static {
@@ -146,7 +146,7 @@ pub trait Host: Network {
     /// Whether this node may run shovels that the placement assigns to another one.
     fn may_keep_shovels(&self) -> bool;
 
-    /// The status rows of the other nodes' shovels, and whether all connected nodes have responded.
+    /// The status rows of the shovels on the other nodes that respond in time.
     fn remote_shovels(&self) -> RemoteStatus<'_>;
 
     /// Whether a running restore can have bindings of existing exchanges that it has not created yet.

@@ -2,8 +2,11 @@
 //!
 //! That queue is deleted with the shovel's connection. A move would therefore lose its backlog, and the messages that are published
 //! before the next node has bound its own queue.
+//!
+//! The preferred node starts the shovel unless another one reports it now. If that report was only late, two instances run. The older one
+//! then stays, because its queue has all messages of the other.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 
@@ -20,26 +23,54 @@ pub(crate) fn has_temporary_source(assigned: &Assigned) -> bool {
     value["src-exchange"].is_string() || value["src-queue"] == ""
 }
 
-/// The shovels that other nodes are running.
-#[derive(Debug, Default)]
-pub(crate) struct RemoteShovels(BTreeSet<Key>);
+/// The shovels that are connected on other nodes, each with the earliest `timestamp` of its instances. Those sort by time.
+#[derive(Debug)]
+pub(crate) struct RemoteShovels(BTreeMap<Key, String>);
 
 impl RemoteShovels {
-    /// Takes the status rows of the other nodes. If one has not responded, it can still run the shovels of its last response.
-    pub(crate) fn update(&mut self, rows: &[Map<String, Value>], is_complete: bool) {
-        if is_complete {
-            self.0.clear();
-        }
-        let is_connected =
-            |row: &&Map<String, Value>| row.get("state").is_some_and(|it| it == "running" || it == "blocked");
-        let key = |row: &Map<String, Value>| {
+    /// Takes the status rows of the nodes that have responded.
+    pub(crate) fn new(rows: &[Map<String, Value>]) -> Self {
+        let instance = |row: &Map<String, Value>| {
             let text = |name| Some(row.get(name)?.as_str()?.to_owned());
-            Some(Key { vhost: text("vhost"), name: text("name")?, link: String::new() })
+            text("state").filter(|state| state == "running" || state == "blocked")?;
+            Some((Key { vhost: text("vhost"), name: text("name")?, link: String::new() }, text("timestamp")?))
         };
-        self.0.extend(rows.iter().filter(is_connected).filter_map(key));
+        let mut instances: Vec<_> = rows.iter().filter_map(instance).collect();
+        instances.sort_unstable();
+        instances.dedup_by(|later, earliest| later.0 == earliest.0);
+        Self(instances.into_iter().collect())
     }
 
-    pub(crate) fn contains(&self, key: &Key) -> bool {
-        self.0.contains(key)
+    /// Whether this node runs a shovel. `connected_at` is the `timestamp` of its own instance, if that is connected.
+    pub(crate) fn runs_here(&self, key: &Key, is_preferred: bool, connected_at: Option<&str>) -> bool {
+        match (connected_at, self.0.get(key).map(String::as_str)) {
+            (Some(own), Some(other)) => own < other || own == other && is_preferred,
+            (Some(_), None) => true,
+            (None, other) => is_preferred && other.is_none(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_instance_that_connected_first_stays() {
+        const EARLY: &str = "2027-01-01 09:00:00";
+        const LATE: &str = "2027-01-01 10:00:00";
+        let key = Key { vhost: Some("/".into()), name: "s".into(), link: String::new() };
+        let runs = |others: &[(&str, &str)], own| {
+            let row = |&(state, at): &(&str, &str)| json!({"vhost": "/", "name": "s", "state": state, "timestamp": at});
+            let rows: Vec<_> = others.iter().filter_map(|other| row(other).as_object().cloned()).collect();
+            [true, false].map(|is_preferred| RemoteShovels::new(&rows).runs_here(&key, is_preferred, own))
+        };
+        assert_eq!(runs(&[("starting", EARLY)], None), [true, false]);
+        assert_eq!(runs(&[("running", EARLY)], None), [false, false]);
+        assert_eq!(runs(&[("running", LATE)], Some(EARLY)), [true, true]);
+        assert_eq!(runs(&[("running", LATE)], Some(LATE)), [true, false]);
+        assert_eq!(runs(&[("running", LATE), ("blocked", EARLY)], Some(LATE)), [false, false]);
     }
 }

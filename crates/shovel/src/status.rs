@@ -71,8 +71,10 @@ impl Status {
         *self.state.lock() = (state, now_ms());
     }
 
-    pub(crate) fn is_running(&self) -> bool {
-        matches!(self.state.lock().0, State::Running { .. })
+    /// The `timestamp` of a shovel that is connected.
+    pub(crate) fn connected_at(&self) -> Option<String> {
+        let (state, since_ms) = &*self.state.lock();
+        matches!(state, State::Running { .. }).then(|| date(*since_ms))
     }
 
     /// Of a link, in the words of RabbitMQ's API.

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::definition::{Definition, STOPPED, texts};
 use crate::error::Error;
@@ -24,6 +24,8 @@ use crate::uri::without_secrets;
 
 /// How often it is looked who is to run what, whether somebody says that it changed or not: nodes of a cluster come and go.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the preferred node of a shovel with a temporary source checks for an older instance. Both deliver each message until then.
+const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a shovel may take to stop: until confirms have come, and both connections are closed.
 const STOP_PATIENCE: Duration = Duration::from_secs(15);
 
@@ -99,12 +101,13 @@ impl Shovels {
 
     /// Starts and stops shovels as their definitions change, until [`Self::stop`].
     pub async fn keep(&self) {
-        let mut remote = RemoteShovels::default();
+        let mut compare_at = Instant::now();
         loop {
             let mut assigned = self.host.assigned();
-            if assigned.iter().any(|one| self.would_move(one)) {
-                let (rows, is_complete) = self.host.remote_shovels().await;
-                remote.update(&rows, is_complete);
+            let is_due = Instant::now() >= compare_at;
+            if assigned.iter().any(|one| self.depends_on_other_nodes(one, is_due)) {
+                let remote = RemoteShovels::new(&self.host.remote_shovels().await);
+                compare_at = Instant::now() + COMPARE_INTERVAL;
                 // A definition can have been deleted or stopped during the request.
                 assigned = self.host.assigned();
                 self.pin(&mut assigned, &remote);
@@ -116,25 +119,20 @@ impl Shovels {
         }
     }
 
-    /// Whether the placement would start or stop a shovel with a temporary source on this node.
-    fn would_move(&self, one: &Assigned) -> bool {
+    /// Whether the placement would start or stop a shovel with a temporary source on this node, or its periodic comparison `is_due`.
+    fn depends_on_other_nodes(&self, one: &Assigned, is_due: bool) -> bool {
         let runs_here = || self.all.lock().as_ref().is_some_and(|all| all.running.contains_key(&Key::of(one)));
-        has_temporary_source(one) && one.is_here != runs_here()
+        has_temporary_source(one) && (one.is_here && is_due || one.is_here != runs_here())
     }
 
-    /// Leaves each such shovel where it is connected. If it is connected on two nodes, the placement decides.
+    /// Leaves each such shovel where it has been connected for the longest time.
     fn pin(&self, assigned: &mut [Assigned], remote: &RemoteShovels) {
         let may_keep = self.host.may_keep_shovels();
         let all = self.all.lock();
-        for one in assigned.iter_mut().filter(|one| has_temporary_source(one)) {
+        for one in assigned.iter_mut().filter(|one| has_temporary_source(one) && (one.is_here || may_keep)) {
             let key = Key::of(one);
-            match all.as_ref().and_then(|all| all.running.get(&key)) {
-                Some(own) => {
-                    one.is_here |=
-                        may_keep && own.assigned.job == one.job && own.status.is_running() && !remote.contains(&key);
-                }
-                None => one.is_here &= !remote.contains(&key),
-            }
+            let own = all.as_ref().and_then(|all| all.running.get(&key)).filter(|own| own.assigned.job == one.job);
+            one.is_here = remote.runs_here(&key, one.is_here, own.and_then(|own| own.status.connected_at()).as_deref());
         }
     }
 

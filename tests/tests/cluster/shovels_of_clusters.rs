@@ -181,3 +181,17 @@ fn a_static_shovel_runs_on_one_of_the_nodes_that_have_it() {
         places.len() == SHOVELS && places.iter().all(|place| place.starts_with('b'))
     });
 }
+
+#[test]
+fn a_slow_node_does_not_delay_the_move_of_a_shovel_with_a_temporary_source_queue() {
+    const SHOVELS: usize = 24;
+    let (mut cluster, proxies) = Cluster::start_with_proxies("cluster.election_timeout = 4000\n", |_| {});
+    let value = json!({"src-uri": "amqp://", "src-exchange": "amq.fanout", "dest-uri": "amqp://", "dest-queue": "to"});
+    for number in 0..SHOVELS {
+        cluster.node(0).ctl_ok(&["set_parameter", "shovel", &format!("s{number}"), &value.to_string()]);
+        eventually("the shovel runs", || places(cluster.node(0)).len() == number + 1);
+    }
+    proxies.delay((2, 0), std::time::Duration::from_millis(800));
+    cluster.stop(1);
+    eventually("the shovels of the stopped node move", || places(cluster.node(0)).len() == SHOVELS);
+}
