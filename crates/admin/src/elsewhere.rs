@@ -87,7 +87,7 @@ impl Admin {
         self.request_others(request).await.iter().filter_map(|(_, bytes)| serde_json::from_slice(bytes).ok()).collect()
     }
 
-    async fn request_others(&mut self, request: &Request) -> Vec<(MemberId, Vec<u8>)> {
+    pub(crate) async fn request_others(&mut self, request: &Request) -> Vec<(MemberId, Vec<u8>)> {
         let is_quick = self.is_in_a_hurry || matches!(request, Request::Group { .. });
         let others = self.node.membership().nodes().into_iter().filter(|node| node.member != self.node.peers().me());
         let others = others.filter(|node| !(node.is_standby && request.is_about_clients()));

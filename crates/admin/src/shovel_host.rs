@@ -305,7 +305,17 @@ impl Host for ShovelHost {
     fn remote_shovels(&self) -> RemoteStatus<'_> {
         Box::pin(async {
             let Some(shared) = self.0.upgrade() else { return Vec::new() };
-            Admin::in_a_hurry(&shared).with_others(Vec::new(), &Request::Shovels).await
+            let mut all = Vec::new();
+            for (member, response) in Admin::in_a_hurry(&shared).request_others(&Request::Shovels).await {
+                let mut rows: Vec<serde_json::Map<String, Value>> =
+                    serde_json::from_slice(&response).unwrap_or_default();
+                // An earlier release does not stop its instance for an older one, so its instance must count as the oldest.
+                if !shared.node.peers().peer_supports(member, FeatureLevel::CHUNK_HEADERS) {
+                    rows.iter_mut().for_each(|row| _ = row.insert("timestamp".to_owned(), "".into()));
+                }
+                all.append(&mut rows);
+            }
+            all
         })
     }
 

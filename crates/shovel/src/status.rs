@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
+use runtime::clock;
 use serde_json::{Map, Value, json};
 use time::UtcDateTime;
 
@@ -50,7 +51,7 @@ impl Progress {
 /// How a shovel is.
 #[derive(Debug)]
 pub(crate) struct Status {
-    /// With the time since when, in milliseconds since 1970.
+    /// With the cluster time of its start, which the nodes compare.
     state: Mutex<(State, u64)>,
     pub(crate) progress: std::sync::Arc<Progress>,
 }
@@ -64,11 +65,11 @@ impl Status {
             to_send: AtomicU64::new(UNLIMITED),
             is_blocked: AtomicBool::new(false),
         };
-        Self { state: Mutex::new((State::Starting, now_ms())), progress: progress.into() }
+        Self { state: Mutex::new((State::Starting, clock::now_ms())), progress: progress.into() }
     }
 
     pub(crate) fn set(&self, state: State) {
-        *self.state.lock() = (state, now_ms());
+        *self.state.lock() = (state, clock::now_ms());
     }
 
     /// The `timestamp` of a shovel that is connected.

@@ -4,9 +4,11 @@ use std::collections::BTreeSet;
 
 use amq_protocol::protocol::{BasicProperties, confirm};
 use serde_json::{Value, json};
+use warrenmq_tests::clock::FakeClock;
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::http::{Http, WITH_API};
 use warrenmq_tests::methods::{consume, publish, queue_declare};
+use warrenmq_tests::power::skipped;
 use warrenmq_tests::{Node, Wire, With, eventually};
 
 const MESSAGES: u64 = 5000;
@@ -194,4 +196,48 @@ fn a_slow_node_does_not_delay_the_move_of_a_shovel_with_a_temporary_source_queue
     proxies.delay((2, 0), std::time::Duration::from_millis(800));
     cluster.stop(1);
     eventually("the shovels of the stopped node move", || places(cluster.node(0)).len() == SHOVELS);
+}
+
+/// Defines shovels with a temporary source queue, and waits until they run.
+fn start_exchange_shovels(node: &Node, count: usize) {
+    for number in 0..count {
+        let value = json!({"src-uri": "amqp://", "src-exchange": "amq.fanout", "dest-uri": "amqp://", "dest-queue": format!("in{number}")});
+        node.ctl_ok(&["set_parameter", "shovel", &format!("exchange{number}"), &value.to_string()]);
+    }
+    eventually("all shovels run", || places(node).len() == count);
+}
+
+#[test]
+fn the_age_of_a_shovel_does_not_depend_on_the_clock_of_its_node() {
+    let Some(clock) = FakeClock::new() else { return };
+    let cluster = Cluster::start_as("", |number, setup| {
+        if number == 0 {
+            clock.install(setup);
+        }
+    });
+    clock.set_error(-1000 * crate::clocks::DAY_SECONDS);
+    start_exchange_shovels(cluster.node(1), 24);
+    let listed = cluster.node(1).ctl_ok(&["shovel_status", "--formatter", "json", "-q"]);
+    let rows: Vec<Value> = serde_json::from_str(&listed).expect("JSON");
+    let years =
+        rows.iter().map(|row| row["last_changed"].as_str().and_then(|it| it[..4].parse().ok()).expect("a year"));
+    let years: BTreeSet<u32> = years.collect();
+    assert!(years.last().zip(years.first()).is_some_and(|(last, first)| last - first <= 1), "{listed}");
+}
+
+#[test]
+fn a_shovel_with_a_temporary_source_queue_runs_once_beside_an_earlier_release() {
+    const SHOVELS: usize = 24;
+    let Some(earlier) = std::env::var_os("WARRENMQ_EARLIER_BIN") else {
+        return skipped("no previous release to upgrade from: run `./test previous rust`, or set WARRENMQ_EARLIER_BIN");
+    };
+    let mut cluster =
+        Cluster::start_as("", |number, setup| setup.binary = (number == 1).then(|| earlier.clone().into()));
+    cluster.stop(1);
+    start_exchange_shovels(cluster.node(0), SHOVELS);
+    cluster.start_one(1);
+    eventually("the earlier release has taken over its shovels", || {
+        let places = places(cluster.node(0));
+        places.len() == SHOVELS && places.iter().any(|place| place.starts_with('b'))
+    });
 }
