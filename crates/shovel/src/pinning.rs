@@ -7,11 +7,29 @@
 //! then stays, because its queue has all messages of the other.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde_json::{Map, Value};
+use tokio::time::Instant;
 
 use crate::host::{Assigned, Job};
 use crate::run::Key;
+
+/// How long an older instance must be reported before a connected one stops. A node that returns from a pause reports its instances
+/// until it learns that their queues were deleted.
+const STOP_DELAY: Duration = Duration::from_secs(10);
+
+/// Since when another node has reported an older instance without interruption.
+#[derive(Debug, Default)]
+pub(crate) struct Conflict(Option<Instant>);
+
+impl Conflict {
+    /// Takes the result of a comparison, and returns whether this instance must stop.
+    pub(crate) fn update(&mut self, has_older_instance: bool, now: Instant) -> bool {
+        self.0 = has_older_instance.then(|| self.0.unwrap_or(now));
+        self.0.is_some_and(|since| now >= since + STOP_DELAY)
+    }
+}
 
 /// Whether the shovel consumes from a queue that exists only for its connection.
 pub(crate) fn has_temporary_source(assigned: &Assigned) -> bool {
@@ -56,6 +74,15 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn only_a_lasting_conflict_stops_an_instance() {
+        let (mut conflict, start) = (Conflict::default(), Instant::now());
+        let reports = [true, false, true, true].into_iter().zip(0..);
+        let stops: Vec<_> =
+            reports.map(|(is_older, step)| conflict.update(is_older, start + STOP_DELAY * step)).collect();
+        assert_eq!(stops, [false, false, false, true]);
+    }
 
     #[test]
     fn the_instance_that_connected_first_stays() {

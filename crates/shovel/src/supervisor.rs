@@ -16,7 +16,7 @@ use crate::definition::{Definition, STOPPED, texts};
 use crate::error::Error;
 use crate::federation::{self, Upstream};
 use crate::host::{Assigned, Host, Job, Link};
-use crate::pinning::{RemoteShovels, has_temporary_source};
+use crate::pinning::{Conflict, RemoteShovels, has_temporary_source};
 use crate::run::{Key, run};
 use crate::status::{State, Status};
 use crate::transfer::{Outcome, stopped};
@@ -37,6 +37,7 @@ struct Running {
     /// It stops because nobody wants it any more, on whatever node.
     is_gone: Arc<AtomicBool>,
     task: JoinHandle<()>,
+    conflict: Conflict,
 }
 
 #[derive(Default)]
@@ -128,11 +129,16 @@ impl Shovels {
     /// Leaves each such shovel where it has been connected for the longest time.
     fn pin(&self, assigned: &mut [Assigned], remote: &RemoteShovels) {
         let may_keep = self.host.may_keep_shovels();
-        let all = self.all.lock();
+        let mut all = self.all.lock();
         for one in assigned.iter_mut().filter(|one| has_temporary_source(one) && (one.is_here || may_keep)) {
             let key = Key::of(one);
-            let own = all.as_ref().and_then(|all| all.running.get(&key)).filter(|own| own.assigned.job == one.job);
-            one.is_here = remote.runs_here(&key, one.is_here, own.and_then(|own| own.status.connected_at()).as_deref());
+            let own = all.as_mut().and_then(|all| all.running.get_mut(&key)).filter(|own| own.assigned.job == one.job);
+            let connected_at = own.as_ref().and_then(|own| own.status.connected_at());
+            let runs_here = remote.runs_here(&key, one.is_here, connected_at.as_deref());
+            one.is_here = match own.filter(|_| connected_at.is_some()) {
+                Some(own) => !own.conflict.update(!runs_here, Instant::now()),
+                None => runs_here,
+            };
         }
     }
 
@@ -188,7 +194,7 @@ impl Shovels {
                 );
             }
         });
-        Running { assigned, status, stop, is_gone, task }
+        Running { assigned, status, stop, is_gone, task, conflict: Conflict::default() }
     }
 
     fn rows(&self, row: impl Fn(&Key, &Running) -> Option<Map<String, Value>>) -> Vec<Map<String, Value>> {
