@@ -82,6 +82,12 @@ pub enum StartError {
 }
 
 impl StartError {
+    /// Whether the disk is full. A lack of file descriptors does not count.
+    #[must_use]
+    pub fn lacks_disk_space(&self) -> bool {
+        matches!(self, Self::Storage(StorageError::Full { .. }))
+    }
+
     /// The corrupt or missing data, if that is the cause.
     pub fn data_loss(&self) -> Option<DataLoss> {
         match self {

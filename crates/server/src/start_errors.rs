@@ -71,7 +71,7 @@ pub(crate) fn of_broker(error: StartError) -> anyhow::Error {
         StartError::Provisional(cluster) => Claim(*cluster).into(),
         error @ StartError::Storage(_) if error.data_loss().is_some() => anyhow::Error::new(error)
             .context("restore a backup, or start once with --accept-damage to discard the lost data"),
-        StartError::Storage(error) if error.is_full() => anyhow::Error::new(StartError::Storage(error))
+        error if error.lacks_disk_space() => anyhow::Error::new(error)
             .context("free or add disk space; a new node needs twice message_log.file_size, which you can lower"),
         other => other.into(),
     }
