@@ -24,7 +24,7 @@ use crate::uri::without_secrets;
 
 /// How often it is looked who is to run what, whether somebody says that it changed or not: nodes of a cluster come and go.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the preferred node of a shovel with a temporary source checks for an older instance. Both deliver each message until then.
+/// How often the preferred node of a shovel with a temporary source checks for an older instance.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a shovel may take to stop: until confirms have come, and both connections are closed.
 const STOP_PATIENCE: Duration = Duration::from_secs(15);
