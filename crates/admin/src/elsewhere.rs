@@ -227,7 +227,7 @@ impl Admin {
             Request::StopMessageAction { id } => self.shared.message_actions.stop(&id).into(),
             Request::ScanDelayed(request) => self.answer_scan_delayed(&request).await,
             Request::VhostStorage { vhosts } => json!(crate::vhost_storage::own_report(&self.node, &vhosts).await),
-            Request::Shovels => self.own_shovels().into(),
+            Request::Shovels => self.answer_shovels().await.into(),
             Request::RestartShovel { vhost, name } => self.restart_own_shovel(&vhost, &name).into(),
             Request::FederationLinks => self.own_federation_links().into(),
             Request::RestartFederationLink { id } => self.restart_own_link(&id).into(),

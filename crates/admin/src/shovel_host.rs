@@ -309,6 +309,7 @@ impl Host for ShovelHost {
             for (member, response) in Admin::in_a_hurry(&shared).request_others(&Request::Shovels).await {
                 let mut rows: Vec<serde_json::Map<String, Value>> =
                     serde_json::from_slice(&response).unwrap_or_default();
+                rows.retain(|row| !row.contains_key(crate::shovels::OUTDATED));
                 // An earlier release does not stop its instance for an older one, so its instance must count as the oldest.
                 if !shared.node.peers().peer_supports(member, FeatureLevel::CHUNK_HEADERS) {
                     rows.iter_mut().for_each(|row| _ = row.insert("timestamp".to_owned(), "".into()));

@@ -1,6 +1,7 @@
 //! Shovels of the whole cluster, for operators.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use serde_json::Value;
 use shovel::{SHOVEL, STOPPED, UPSTREAM, UPSTREAM_SET};
@@ -9,10 +10,17 @@ use topology::auth::{Access, Tag, User};
 use crate::request::Request;
 use crate::{Admin, AdminError, Row};
 
+/// Marks the status rows that a node with outdated metadata sends to another node. The cluster may have deleted the temporary queues of
+/// those shovels.
+pub(crate) const OUTDATED: &str = "outdated";
+/// How long a node waits for current metadata before it sends its rows. The requester must still be waiting afterwards.
+const METADATA_TIMEOUT: Duration = crate::elsewhere::SHORT_TIMEOUT.checked_div(2).expect("the divisor is not zero");
+
 impl Admin {
     /// How all shovels are, in the words of RabbitMQ's API.
     pub async fn shovels(&mut self) -> Vec<Row> {
         let mut all = self.with_others(self.own_shovels(), &Request::Shovels).await;
+        all.iter_mut().for_each(|row| _ = row.remove(OUTDATED));
         all.sort_by_key(|row| ["vhost", "name"].map(|key| row.get(key).map(Value::to_string)));
         all
     }
@@ -73,6 +81,16 @@ impl Admin {
         let mut own = self.shared.shovels.get().map(|shovels| shovels.status()).unwrap_or_default();
         for row in &mut own {
             row.insert("node".to_owned(), node.into());
+        }
+        own
+    }
+
+    /// The response to [`Request::Shovels`].
+    pub(crate) async fn answer_shovels(&self) -> Vec<Row> {
+        let is_current = self.own_shovels().is_empty() || self.node.catch_up(METADATA_TIMEOUT).await;
+        let mut own = self.own_shovels();
+        if !is_current {
+            own.iter_mut().for_each(|row| _ = row.insert(OUTDATED.to_owned(), true.into()));
         }
         own
     }

@@ -146,7 +146,7 @@ pub trait Host: Network {
     /// Whether this node may run shovels that the placement assigns to another one.
     fn may_keep_shovels(&self) -> bool;
 
-    /// The status rows of the shovels on the other nodes that respond in time.
+    /// The status rows of the shovels on the other nodes that respond in time and have current metadata.
     fn remote_shovels(&self) -> RemoteStatus<'_>;
 
     /// Whether a running restore can have bindings of existing exchanges that it has not created yet.

@@ -15,8 +15,8 @@ use tokio::time::Instant;
 use crate::host::{Assigned, Job};
 use crate::run::Key;
 
-/// How long an older instance must be reported before a connected one stops. A node that returns from a pause reports its instances
-/// until it learns that their queues were deleted.
+/// How long an older instance must be reported before a connected one stops. A node that returns from a pause first applies the deletion
+/// of its temporary queues, and its instances fail only afterwards.
 const STOP_DELAY: Duration = Duration::from_secs(10);
 
 /// Since when another node has reported an older instance without interruption.

@@ -17,6 +17,10 @@ fn start() -> Cluster {
 }
 
 pub(crate) fn metadata_leader(cluster: &Cluster) -> usize {
+    metadata_leader_of(cluster, 3)
+}
+
+pub(crate) fn metadata_leader_of(cluster: &Cluster, nodes: usize) -> usize {
     let term = |number: &usize| {
         let log = cluster.node(*number).log();
         log.lines()
@@ -26,7 +30,7 @@ pub(crate) fn metadata_leader(cluster: &Cluster) -> usize {
             .parse::<u64>()
             .ok()
     };
-    (0..3).max_by_key(term).expect("three nodes")
+    (0..nodes).max_by_key(term).expect("the cluster has nodes")
 }
 
 #[test]

@@ -1,15 +1,17 @@
 //! A shovel of a cluster runs on one node, and goes on with another when that is killed.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use amq_protocol::protocol::{BasicProperties, confirm};
+use rustix::process::Signal;
 use serde_json::{Value, json};
 use warrenmq_tests::clock::FakeClock;
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::http::{Http, WITH_API};
 use warrenmq_tests::methods::{consume, publish, queue_declare};
 use warrenmq_tests::power::skipped;
-use warrenmq_tests::{Node, Wire, With, eventually};
+use warrenmq_tests::{Node, Wire, With, eventually, eventually_within};
 
 const MESSAGES: u64 = 5000;
 
@@ -193,7 +195,7 @@ fn a_slow_node_does_not_delay_the_move_of_a_shovel_with_a_temporary_source_queue
         cluster.node(0).ctl_ok(&["set_parameter", "shovel", &format!("s{number}"), &value.to_string()]);
         eventually("the shovel runs", || places(cluster.node(0)).len() == number + 1);
     }
-    proxies.delay((2, 0), std::time::Duration::from_millis(800));
+    proxies.delay((2, 0), Duration::from_millis(800));
     cluster.stop(1);
     eventually("the shovels of the stopped node move", || places(cluster.node(0)).len() == SHOVELS);
 }
@@ -240,4 +242,42 @@ fn a_shovel_with_a_temporary_source_queue_runs_once_beside_an_earlier_release() 
         let places = places(cluster.node(0));
         places.len() == SHOVELS && places.iter().any(|place| place.starts_with('b'))
     });
+}
+
+#[test]
+fn a_shovel_on_a_node_with_outdated_metadata_does_not_displace_the_working_one() {
+    const SHOVELS: usize = 24;
+    const COUNT: u64 = 20;
+    const NAMES: [&str; 4] = ["a", "b", "c", "d"];
+    /// Longer than a comparison interval and the conflict that stops an instance.
+    const PARTITION: Duration = Duration::from_secs(18);
+    let (cluster, proxies) = Cluster::start_named_with_proxies(&NAMES, "");
+    eventually("all nodes have their roles", || cluster.status(0).matches("has all data").count() == 4);
+    cluster.node(0).ctl_ok(&["set_policy", "full", "^in", r#"{"max-length":1,"overflow":"reject-publish"}"#]);
+    start_exchange_shovels(cluster.node(0), SHOVELS);
+    let leader = crate::mqtt::metadata_leader_of(&cluster, NAMES.len());
+    let [paused, second, third] = [1, 2, 3].map(|step| (leader + step) % NAMES.len());
+    let node = cluster.node(leader);
+    cluster.node(paused).signal(Signal::STOP);
+    proxies.sever(paused, leader);
+    eventually_within(Duration::from_secs(90), "the shovels of the paused node have moved", || {
+        let queues = node.ctl(&["list_queues", "name", "--silent"]);
+        let temporary = String::from_utf8_lossy(&queues.stdout).matches("amq.gen-").count();
+        temporary == SHOVELS && places(node).len() == SHOVELS
+    });
+    let mut client = Wire::open(node);
+    client.call(confirm::Select::default());
+    (0..COUNT).for_each(|number| _ = client.publish("amq.fanout", "", number.to_string()));
+    client.all_confirmed(1..=COUNT);
+
+    // Each node then lacks one link, so no other node takes over the metadata.
+    proxies.sever(second, third);
+    cluster.node(paused).signal(Signal::CONT);
+    // The duration is the fault. Nothing observable may happen in that time.
+    std::thread::sleep(PARTITION);
+    proxies.unblock(&[(paused, leader), (leader, paused), (second, third), (third, second)]);
+    eventually("the policy is cleared", || node.ctl(&["clear_policy", "full"]).status.success());
+    for number in 0..SHOVELS {
+        eventually("the backlog arrives", || u64::from(client.ready(&format!("in{number}"))) >= COUNT);
+    }
 }
