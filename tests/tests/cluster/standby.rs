@@ -10,6 +10,7 @@ use warrenmq_tests::disk::SmallDisk;
 use warrenmq_tests::http::{Http, WITH_API};
 use warrenmq_tests::methods::{queue_declare, queue_delete, table, text};
 use warrenmq_tests::node::binary;
+use warrenmq_tests::stomp::{self, Stomp};
 use warrenmq_tests::{Wire, With, eventually, eventually_within};
 
 use crate::scaling::{FACTOR_3, QUEUES, assert_all_have, await_placement, join, names, publish_to_all, shards, start};
@@ -47,6 +48,20 @@ fn a_standby_refuses_a_user_whose_deletion_it_has_not_applied_yet() {
             assert!([401, 503].contains(&status), "status {status} in round {round}");
         });
     }
+}
+
+#[test]
+fn a_standby_tells_a_stomp_client_that_it_accepts_no_connections() {
+    let mut cluster = Cluster::empty();
+    cluster.start_single("a");
+    join(&mut cluster, "b", STANDBY, 0);
+    cluster.stop(1);
+    stomp::enable(cluster.setup_mut(1));
+    cluster.start_one(1);
+    eventually("the standby has caught up", || cluster.status(0).matches("has all data").count() == 2);
+    let mut client = Stomp::connect(stomp::address(cluster.node(1)));
+    let error = client.send("CONNECT", "login:guest\npasscode:guest", "").error("Bad CONNECT").text();
+    assert!(error.contains("not accepting client connections"), "{error}");
 }
 
 /// A join changes each shard's configuration, as a move does.

@@ -183,7 +183,11 @@ fn fail(cx: &mut Context<'_>, step: &Step, fault: Fault) -> bool {
     let fault = match (step, fault) {
         (Step::Open(spec), Fault::Session(session::Error::Refused(refusal))) => {
             tracing::warn!(connection = %cx.session.log_name(), "STOMP login failed: {}", refusal.text());
-            Fault::Fatal(Rejection::new("Bad CONNECT", format!("Virtual host '{}' access denied", spec.vhost)))
+            let detail = match refusal.kind() {
+                session::ErrorKind::NotAccepting => "The node is not accepting client connections".to_owned(),
+                _ => format!("Virtual host '{}' access denied", spec.vhost),
+            };
+            Fault::Fatal(Rejection::new("Bad CONNECT", detail))
         }
         (_, fault) => fault,
     };
