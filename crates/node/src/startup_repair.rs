@@ -250,7 +250,8 @@ fn open_corrupt_log(settings: &Settings, identity: Identity) -> Result<(Log, boo
 
 pub(crate) fn accept_damage_refusal() -> StartError {
     let text = "--accept-damage is not allowed on a cluster member, because the other nodes have the \
-         lost data; start this node without it, and it repairs itself. If the other nodes are permanently lost, \
+         lost data; start this node without it, and it repairs itself. That needs a majority of the other voters. If the only \
+         other member is a standby, recover from the standby instead. If the other nodes are permanently lost, \
          keep the data directory, run `warrenmq recover`, and then start with --accept-damage";
     StartError::Links(text.to_owned())
 }
