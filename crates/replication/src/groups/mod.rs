@@ -328,7 +328,7 @@ impl Groups {
     /// Records the current terms of the groups that lack a member, and stores any change.
     pub(crate) fn update_term_starts(&self) {
         if let Some(starts) = self.inspect(Node::record_term_starts) {
-            self.term_starts.store(&starts);
+            self.term_starts.store(starts);
         }
     }
 }

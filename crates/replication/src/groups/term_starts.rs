@@ -21,8 +21,8 @@ pub(super) struct StoredTermStarts {
 
 #[derive(Default)]
 struct State {
-    /// The snapshot as it is on disk.
-    contents: Vec<u8>,
+    /// What the snapshot on disk has.
+    starts: Vec<(GroupId, TermStart)>,
     /// Two writes of one snapshot must not overlap.
     is_being_written: bool,
 }
@@ -36,28 +36,27 @@ impl StoredTermStarts {
     pub(super) fn load(&self, node: &mut Node) {
         let stored = self.snapshots.load(NAME);
         let stored = stored.inspect_err(|error| tracing::warn!(%error, "cannot read the record of earlier elections"));
-        let contents = stored.ok().flatten().map(|stored| stored.contents.to_vec()).unwrap_or_default();
-        for (group, start) in decode(&contents) {
+        let starts = stored.ok().flatten().map(|stored| decode(&stored.contents)).unwrap_or_default();
+        for &(group, start) in &starts {
             node.add_term_start(group, start);
         }
-        self.state.lock().contents = contents;
+        self.state.lock().starts = starts;
     }
 
     /// Stores the term starts in the background if they have changed.
-    pub(super) fn store(self: &Arc<Self>, starts: &[(GroupId, TermStart)]) {
-        let contents = encode(starts);
+    pub(super) fn store(self: &Arc<Self>, starts: Vec<(GroupId, TermStart)>) {
         let mut stored = self.state.lock();
-        if stored.is_being_written || stored.contents == contents {
+        if stored.is_being_written || stored.starts == starts {
             return;
         }
         let this = Arc::clone(self);
         stored.is_being_written = true;
         background::run(move || {
-            let result = this.snapshots.store(NAME, &[contents.clone().into()]);
+            let result = this.snapshots.store(NAME, &[encode(&starts).into()]);
             let mut stored = this.state.lock();
             stored.is_being_written = false;
             match result {
-                Ok(_) => stored.contents = contents,
+                Ok(_) => stored.starts = starts,
                 Err(error) => tracing::debug!(%error, "cannot store the record of elections; will retry"),
             }
         });
