@@ -166,12 +166,13 @@ impl Group {
         raft.msgs.iter_mut().filter(is_request).for_each(|request| request.term += skipped);
     }
 
-    /// The same for a restarted sole voter, which is never seen as a candidate. Only a learner can have the terms that it has forgotten.
-    /// Without one, the term stays low, so that the leader of members that joined after the copy can [stop](Fault::RanAlone) this member.
-    pub(super) fn skip_terms_of_sole_voter(&mut self) {
-        if self.inherited.is_some() && !self.configuration().learners.is_empty() {
+    /// The same for a restarted sole voter, which is never seen as a candidate.
+    pub(crate) fn skip_terms_of_sole_voter(&mut self) {
+        if self.inherited.is_some() && self.is_sole_voter() {
             let term = self.term() + self.next_random() % MAX_SKIPPED_TERMS;
             self.raft.raft.become_follower(term, INVALID_ID);
+            self.set_election_timeout();
+            self.after_raft();
         }
     }
 

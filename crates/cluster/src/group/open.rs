@@ -211,7 +211,6 @@ impl Group {
             // No other node could have been promised anything.
             opened.no_votes_until = now;
             opened.campaign_at = Some(now);
-            opened.skip_terms_of_sole_voter();
         }
         if opened.configuration().learners.contains(&me) && opened.awaits_snapshot_of_epoch() {
             // The member has joined with a proof that its log is a prefix of the epoch's history.

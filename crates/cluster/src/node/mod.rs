@@ -227,7 +227,13 @@ impl Node {
     /// # Errors
     /// As [`Node::open`].
     pub fn open_group(&mut self, start: &GroupStart, now: Duration) -> Result<(), ClusterError> {
-        let group = Group::open(self.me, &self.config, &self.disk, &self.log, start, now)?;
+        let mut group = Group::open(self.me, &self.config, &self.disk, &self.log, start, now)?;
+        // Only a learner can have the terms that a restored sole voter has forgotten. It joins the groups one at a time. Without a learner,
+        // the terms stay low, so that the leader of members that joined after the copy can stop this node with `Fault::RanAlone`.
+        let has_learner = |group: &Group| !group.configuration().learners.is_empty();
+        if has_learner(&group) || self.groups.values().any(|other| has_learner(&other.lock())) {
+            group.skip_terms_of_sole_voter();
+        }
         self.groups.insert(start.group, Mutex::new(group));
         Ok(())
     }
