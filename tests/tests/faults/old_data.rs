@@ -756,3 +756,28 @@ fn a_published_election_timeout_is_read() {
         cluster.node(0).ctl_ok(&["problems"]).contains("node d@localhost has 4000 ms")
     });
 }
+
+/// The files of a `discarded` directory: three fanout messages for three queues, and 284 messages of an incomplete catch-up.
+#[test]
+fn discarded_messages_are_listed_and_imported() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let node = Node::start_as(Setup::on(directory.path()));
+    let discarded = directory.path().join("discarded");
+    unpack("discarded-files", "files", &discarded);
+    eventually("the files are listed", || {
+        let problems = String::from_utf8(node.ctl(&["problems"]).stdout).expect("UTF-8");
+        problems.matches("--source-queue").count() == 3 && problems.contains("partial.json has messages of queue 'q'")
+    });
+    let mut client = Wire::open(&node);
+    for (queue, file, options, messages) in [
+        ("fanout", "shared-3-8-1.jsonl", &["--source-queue", "655360"][..], 3),
+        ("partial", "queue-327680-0-284-partial.json", &[], 284),
+    ] {
+        client.call(queue_declare(queue).with(|m| m.durable = true));
+        let mut restore = Command::new(warrenmq_tests::node::binary());
+        restore.args(["restore", "--queue", queue]).args(options).arg("--from").arg(discarded.join(file));
+        let output = restore.arg("--data-dir").arg(directory.path()).output().expect("the command runs");
+        assert!(output.status.success(), "{output:?}");
+        client.has_ready(queue, messages);
+    }
+}
