@@ -12,7 +12,7 @@ use durable::Store;
 use inboxes::{ConnectionHandle, Connections, Event, ReplyTo};
 use inboxes::{DirectReplies, MetadataInput};
 use metadata::events::Events;
-use metadata::{CLUSTER_NAME, Churn, Directory, Vhost};
+use metadata::{CLUSTER_NAME, Churn, Directory, OwnerNode, Vhost};
 use parking_lot::Mutex;
 use queue::{QueueId, Token};
 use replication::{ClusterTime, Dismissal, Driver, Groups, Membership, MetadataHandle, Peers};
@@ -262,6 +262,16 @@ impl Node {
         }
         let locator = topology.leader_locator(declare.name, declare.arguments);
         self.membership().shard_for_new_queue(locator.unwrap_or_else(|| self.default_leader_locator()))
+    }
+
+    /// The node that stores a new non-durable queue that is not exclusive. A standby chooses a connected member, because confirms must not
+    /// depend on the standby.
+    #[must_use]
+    pub fn owner_for_new_queue(&self) -> OwnerNode {
+        let peers = self.peers();
+        let members = if peers.is_standby(peers.me()) { peers.members() } else { Vec::new() };
+        let owner = |member: MemberId| Some(OwnerNode { run: peers.incarnation_of(member)?, member: member.raw() });
+        members.into_iter().filter(|it| !peers.is_standby(*it)).find_map(owner).unwrap_or_else(|| peers.owner_node())
     }
 
     /// The locator of a queue without a policy or an argument for it. Unless one is configured, it is `balanced` if some nodes lack

@@ -64,6 +64,22 @@ fn a_standby_tells_a_stomp_client_that_it_accepts_no_connections() {
     assert!(error.contains("not accepting client connections"), "{error}");
 }
 
+#[test]
+fn a_non_durable_queue_that_is_declared_on_a_standby_does_not_depend_on_it() {
+    let mut cluster = Cluster::empty();
+    cluster.start_single("a");
+    join(&mut cluster, "b", &format!("{STANDBY}{WITH_API}"), 0);
+    eventually("the standby has caught up", || cluster.status(0).matches("has all data").count() == 2);
+    let standby = Http::of(cluster.node(1));
+    standby.done("PUT", "/api/queues/%2F/declared", r#"{"durable": false}"#);
+    standby.done("POST", "/api/definitions", r#"{"queues": [{"name": "imported", "vhost": "/", "durable": false}]}"#);
+    cluster.kill(1);
+    let mut client = Wire::open(cluster.node(0));
+    for queue in ["declared", "imported"] {
+        client.publish("", queue, "kept").has_ready(queue, 1);
+    }
+}
+
 /// A join changes each shard's configuration, as a move does.
 #[test]
 fn a_message_above_the_limit_of_uncommitted_bytes_is_confirmed_after_a_join() {

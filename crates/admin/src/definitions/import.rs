@@ -546,7 +546,9 @@ impl Admin {
         let op = match (request.durable, previous) {
             (true, None) => Op::DeclareQueue(declare),
             (true, Some(previous)) => Op::RecreateQueue { previous, declare },
-            (false, _) => ClusterOp::DeclareQueue { declare, home: self.node.peers().owner_node(), owner: None }.into(),
+            (false, _) => {
+                ClusterOp::DeclareQueue { declare, home: self.node.owner_for_new_queue(), owner: None }.into()
+            }
         };
         let ops = std::iter::once(op).chain(self.queue_state_changes(item, &request)?.into_iter().map(Op::from));
         Ok(ops.map(|op| Step::Change(Change { vhost: vhost_name.into(), op })).collect())

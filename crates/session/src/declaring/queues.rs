@@ -158,7 +158,8 @@ fn creation(cx: &Context, request: &QueueDeclare<'_>) -> Result<metadata::Op, Re
         return Ok(metadata::Op::DeclareQueue(declare));
     }
     let owner = request.exclusive.then_some(request.connection);
-    Ok(ClusterOp::DeclareQueue { declare, home: node.peers().owner_node(), owner }.into())
+    let home = if request.exclusive { node.peers().owner_node() } else { node.owner_for_new_queue() };
+    Ok(ClusterOp::DeclareQueue { declare, home, owner }.into())
 }
 
 /// Completes the declaration of an existing queue.
