@@ -29,8 +29,11 @@ pub struct Config {
     pub max_entry_bytes: usize,
     /// The target size of an append message. It bounds the time that a heartbeat waits behind one.
     pub append_bytes: u64,
-    /// The unacknowledged append messages per follower and group. With [`Config::append_bytes`], it limits the bytes in flight.
+    /// The unacknowledged append messages per follower and group. A message has at least one entry, whatever its size.
     pub inflight_appends: usize,
+    /// The bytes that all groups of a leader may have in flight to one follower, which keeps them in memory until they are on its disk.
+    /// Beyond that, each group has one append in flight. The default sustains 300 MB/s with a round trip of 100 ms.
+    pub inflight_bytes: usize,
     /// Bytes that a leader may have proposed in a group and not committed. Further proposals are refused, and publishers wait.
     /// A larger entry is accepted when no other is in flight.
     pub uncommitted_bytes: u64,
@@ -38,6 +41,8 @@ pub struct Config {
     pub handout_bytes: u64,
     /// Bytes of recent entries that a group keeps in memory, so that leaders do not read what they have just written.
     pub cache_bytes: usize,
+    /// The same for all groups together. The default does not restrict twelve shards.
+    pub node_cache_bytes: usize,
     /// A disk is stalled if a write takes this much longer than its size explains. The node then transfers its leaderships.
     pub stall_after: Duration,
     /// A disk has recovered when it has not stalled for this long.
@@ -58,9 +63,11 @@ impl Default for Config {
             max_entry_bytes: 16 << 20,
             append_bytes: 256 << 10,
             inflight_appends: 64,
+            inflight_bytes: 32 << 20,
             uncommitted_bytes: 64 << 20,
             handout_bytes: 4 << 20,
             cache_bytes: 8 << 20,
+            node_cache_bytes: 96 << 20,
             stall_after: Duration::from_millis(500),
             recovered_after: Duration::from_secs(10),
             balance_after: Duration::from_secs(5),

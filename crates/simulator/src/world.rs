@@ -388,6 +388,8 @@ impl World {
             cache_bytes: 4 << 10,
             append_bytes: 2 << 10,
             inflight_appends: 8,
+            inflight_bytes: 4 << 10,
+            node_cache_bytes: 6 << 10,
             handout_bytes: 4 << 10,
             uncommitted_bytes: 64 << 10,
             stall_after: Duration::from_millis(250),

@@ -67,6 +67,16 @@ impl EntryCache {
         self.first
     }
 
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Changes the budget, and drops the entries up to `applied` that exceed it.
+    pub(crate) fn set_budget(&mut self, budget: usize, applied: u64) {
+        self.budget = budget;
+        self.trim(applied, 0);
+    }
+
     pub(crate) fn get(&self, index: u64) -> Option<&Cached> {
         self.entries.get(usize::try_from(index.checked_sub(self.first)?).ok()?)
     }

@@ -17,6 +17,7 @@ mod epoch;
 mod first_election;
 mod guard;
 mod hard_state;
+mod in_flight;
 mod lag;
 mod lease;
 mod membership;
@@ -193,6 +194,8 @@ pub(crate) struct Group {
     superseded: superseded::Superseded,
     /// Where the terms began that were elected while a member was absent, oldest first.
     term_starts: Vec<TermStart>,
+    /// The appends that were in flight at the last tick, or were sent since.
+    sent_appends: Vec<in_flight::SentAppend>,
     /// Whether this member still lacks the entries that it missed while it was away.
     catch_up: CatchUp,
     /// The commit index in the latest append of a leader. It can exceed the last index of this log.
@@ -292,6 +295,14 @@ impl Group {
         let others = members.into_iter().filter(|member| *member != self.me);
         let matched = |member| if self.is_leader() { self.matched(member).unwrap_or(0) } else { 0 };
         others.map(matched).min().unwrap_or(u64::MAX)
+    }
+
+    pub(crate) fn cached_bytes(&self) -> usize {
+        self.raft.raft.store().cache.bytes()
+    }
+
+    pub(crate) fn set_cache_budget(&mut self, bytes: usize) {
+        self.raft.mut_store().cache.set_budget(bytes, self.emitted);
     }
 
     #[cfg(test)]

@@ -200,6 +200,7 @@ impl Group {
             assigned_replicas: None,
             superseded: super::superseded::Superseded::default(),
             term_starts: Vec::new(),
+            sent_appends: Vec::new(),
             catch_up: super::CatchUp::Unknown,
             leader_commit: 0,
             fenced_by: None,

@@ -281,6 +281,7 @@ impl Group {
                     message.context = self.stamp(now).encode().to_vec().into();
                 }
                 MessageType::MsgAppend => {
+                    self.record_sent_append(&message);
                     self.batcher.send(message, now, &mut out.messages);
                     continue;
                 }

@@ -24,6 +24,8 @@ pub(super) struct Cluster {
     is_disk_full: bool,
     /// This node neither runs nor receives messages.
     pub(super) stopped: Option<MemberId>,
+    /// The writes of this node do not complete.
+    pub(super) frozen_disk: Option<MemberId>,
     /// A node, and the round trip of its connections.
     pub(super) latency: Option<(MemberId, Duration)>,
     /// The delayed messages, each with its arrival time, sender and receiver.
@@ -62,6 +64,7 @@ impl Cluster {
             now: Duration::ZERO,
             is_disk_full: false,
             stopped: None,
+            frozen_disk: None,
             latency: None,
             in_flight: Vec::new(),
         }
@@ -79,23 +82,25 @@ impl Cluster {
         if self.stopped == Some(member(host)) {
             return;
         }
-        self.sync(host);
+        if self.frozen_disk != Some(member(host)) {
+            self.sync(host);
+        }
         let (node, now) = (&mut self.nodes[host], self.now);
         node.tick(now);
         let Outputs { sends, events, fetches, .. } = node.turn(now);
-        for (_, fetch) in fetches {
-            node.fetched(GROUP, fetch.from, node.log.entries(GROUP, fetch.from, fetch.max_bytes));
+        for (group, fetch) in fetches {
+            node.fetched(group, fetch.from, node.log.entries(group, fetch.from, fetch.max_bytes));
         }
-        for (_, event) in events {
+        for (group, event) in events {
             match event {
-                Event::Committed { up_to, .. } => node.applied(GROUP, up_to),
-                Event::SnapshotWanted => _ = node.offer_snapshot(GROUP, node.view(GROUP).unwrap().applied, now),
-                Event::SnapshotOffered { snapshot } => node.accept_snapshot(GROUP, snapshot, 0, Bytes::new(), now),
+                Event::Committed { up_to, .. } => node.applied(group, up_to),
+                Event::SnapshotWanted => _ = node.offer_snapshot(group, node.view(group).unwrap().applied, now),
+                Event::SnapshotOffered { snapshot } => node.accept_snapshot(group, snapshot, 0, Bytes::new(), now),
                 Event::PieceWanted { to, snapshot, .. } => {
-                    node.snapshot_piece(GROUP, to, snapshot, 0, "x".into(), true)
+                    node.snapshot_piece(group, to, snapshot, 0, "x".into(), true)
                 }
                 Event::SnapshotPiece { .. } if self.is_disk_full => {}
-                Event::SnapshotPiece { snapshot, .. } => node.snapshot_stored(GROUP, snapshot, 1, now),
+                Event::SnapshotPiece { snapshot, .. } => node.snapshot_stored(group, snapshot, 1, now),
                 Event::Failed(fault) => panic!("{fault}"),
                 _ => {}
             }
@@ -121,7 +126,12 @@ impl Cluster {
 
     /// Simulates this many seconds.
     pub(super) fn run_for(&mut self, seconds: u32) {
-        for _ in 0..seconds * 100 {
+        self.run_steps(seconds * 100);
+    }
+
+    /// Simulates this many steps of ten milliseconds.
+    pub(super) fn run_steps(&mut self, steps: u32) {
+        for _ in 0..steps {
             self.now += Duration::from_millis(10);
             (0..self.nodes.len()).for_each(|host| self.step(host));
         }

@@ -5,6 +5,7 @@
 
 mod balance;
 mod locked_group;
+mod memory_limits;
 mod peers;
 mod snapshots;
 mod transfer;
@@ -521,6 +522,8 @@ impl Node {
         self.response_times = response_times;
         if ticks > 0 {
             self.poll_transfers(now);
+            self.limit_bytes_in_flight();
+            self.limit_caches();
             self.watch_disk(now);
             self.watch_round_trips(now);
             self.watch_peers(now);
@@ -790,6 +793,8 @@ fn collect(
 mod balance_tests;
 #[cfg(test)]
 mod closing_tests;
+#[cfg(test)]
+mod memory_limits_tests;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]
