@@ -28,10 +28,13 @@ use topology::{BindingView, MessageHeaders, QueueKind, RouteSet};
 
 use crate::administration::Administration;
 use crate::request::Request;
+use crate::shovels::{METADATA_TIMEOUT, OUTDATED};
 use crate::{Admin, AdminError};
 
 /// Until a shovel that has done its work is tried to be deleted again.
 const DELETE_AGAIN: Duration = Duration::from_secs(1);
+/// Sorts after the `timestamp` of every shovel.
+const LATEST_TIMESTAMP: &str = "9999-12-31 23:59:59";
 /// The reply code for a virtual host or a login that is refused.
 const NOT_ALLOWED: u16 = 530;
 
@@ -306,10 +309,17 @@ impl Host for ShovelHost {
         Box::pin(async {
             let Some(shared) = self.0.upgrade() else { return Vec::new() };
             let mut all = Vec::new();
-            for (member, response) in Admin::in_a_hurry(&shared).request_others(&Request::Shovels).await {
+            let was_current = shared.node.catch_up(METADATA_TIMEOUT).await;
+            let responses = Admin::in_a_hurry(&shared).request_others(&Request::Shovels).await;
+            let had_metadata_leader = was_current && shared.node.catch_up(METADATA_TIMEOUT).await;
+            for (member, response) in responses {
                 let mut rows: Vec<serde_json::Map<String, Value>> =
                     serde_json::from_slice(&response).unwrap_or_default();
-                rows.retain(|row| !row.contains_key(crate::shovels::OUTDATED));
+                // During an election, healthy nodes are outdated too. Their instances prevent a second one, but must not stop one.
+                rows.retain(|row| !(had_metadata_leader && row.contains_key(OUTDATED)));
+                for row in rows.iter_mut().filter(|row| row.contains_key(OUTDATED)) {
+                    row.insert("timestamp".to_owned(), LATEST_TIMESTAMP.into());
+                }
                 // An earlier release does not stop its instance for an older one, so its instance must count as the oldest.
                 if !shared.node.peers().peer_supports(member, FeatureLevel::CHUNK_HEADERS) {
                     rows.iter_mut().for_each(|row| _ = row.insert("timestamp".to_owned(), "".into()));

@@ -14,7 +14,8 @@ use crate::{Admin, AdminError, Row};
 /// those shovels.
 pub(crate) const OUTDATED: &str = "outdated";
 /// How long a node waits for current metadata before it sends its rows. The requester must still be waiting afterwards.
-const METADATA_TIMEOUT: Duration = crate::elsewhere::SHORT_TIMEOUT.checked_div(2).expect("the divisor is not zero");
+pub(crate) const METADATA_TIMEOUT: Duration =
+    crate::elsewhere::SHORT_TIMEOUT.checked_div(2).expect("the divisor is not zero");
 
 impl Admin {
     /// How all shovels are, in the words of RabbitMQ's API.
