@@ -269,9 +269,10 @@ impl Node {
     #[must_use]
     pub fn owner_for_new_queue(&self) -> OwnerNode {
         let peers = self.peers();
-        let members = if peers.is_standby(peers.me()) { peers.members() } else { Vec::new() };
+        let nodes = if self.is_standby() { self.membership().nodes() } else { Vec::new() };
+        let mut members = nodes.iter().filter(|it| !it.is_standby && !it.wants_standby).map(|it| it.member);
         let owner = |member: MemberId| Some(OwnerNode { run: peers.incarnation_of(member)?, member: member.raw() });
-        members.into_iter().filter(|it| !peers.is_standby(*it)).find_map(owner).unwrap_or_else(|| peers.owner_node())
+        members.find_map(owner).unwrap_or_else(|| peers.owner_node())
     }
 
     /// The locator of a queue without a policy or an argument for it. Unless one is configured, it is `balanced` if some nodes lack
