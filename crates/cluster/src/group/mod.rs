@@ -402,6 +402,10 @@ impl Group {
                 if self.awaits_snapshot_of_epoch() {
                     return self.request_snapshot(&message);
                 }
+                // The response would wait for the disk, and the leader repeats an empty append after each heartbeat.
+                if message.entries.is_empty() && self.writes.is_backlogged() {
+                    return;
+                }
             }
             MessageType::MsgAppendResponse if message.reject => self.counts.appends_refused += 1,
             MessageType::MsgAppendResponse => {

@@ -21,6 +21,9 @@ use crate::{
 impl Group {
     /// Processes all input since the last turn.
     pub(crate) fn turn(&mut self, now: Duration, out: &mut Output) {
+        if self.writes.is_backlogged() && !self.failed {
+            self.send_heartbeats_without_ready(now, out);
+        }
         while !self.failed {
             let done = self.writes.take_empty();
             self.finish(done, out);
@@ -44,6 +47,13 @@ impl Group {
         }
         self.publish_lease(now, out);
         self.dirty = false;
+    }
+
+    /// Heartbeats and their responses do not wait for the disk. Their `Ready` would, and Raft keeps a record of it until then.
+    fn send_heartbeats_without_ready(&mut self, now: Duration, out: &mut Output) {
+        let kind = if self.is_leader() { MessageType::MsgHeartbeat } else { MessageType::MsgHeartbeatResponse };
+        let heartbeats = self.raft.raft.msgs.extract_if(.., |message| message.get_msg_type() == kind).collect();
+        self.send(heartbeats, now, out);
     }
 
     /// Whether the application has yet to apply the last entries that were read from disk. No further ones are read until it has.

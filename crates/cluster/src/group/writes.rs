@@ -11,6 +11,9 @@ use storage::{Admission, GroupId, Location, Log, Operation, Placed, Submission, 
 
 use super::disk::Disk;
 
+/// With this many incomplete writes, periodic messages add no further ones. The queue would otherwise grow for as long as a disk is frozen.
+const BACKLOG_WRITES: usize = 32;
+
 /// One atomic write.
 #[derive(Default)]
 pub(crate) struct Write {
@@ -189,6 +192,10 @@ impl Writes {
 
     pub(crate) fn len(&self) -> usize {
         self.queue.len()
+    }
+
+    pub(crate) fn is_backlogged(&self) -> bool {
+        self.queue.len() >= BACKLOG_WRITES
     }
 
     pub(crate) fn is_empty(&self) -> bool {

@@ -59,3 +59,21 @@ fn the_caches_of_all_groups_share_a_limit_of_which_one_busy_group_gets_most() {
     propose(&mut cluster, GROUPS, 40);
     assert!(largest(&cluster) < 2 * LIMIT, "{} bytes", largest(&cluster));
 }
+
+#[test]
+fn heartbeats_queue_nothing_behind_a_frozen_disk() {
+    let mut cluster = start(&Config { inflight_bytes: ENTRY_BYTES, ..Config::default() });
+    let queued = |node: &Node| node.groups.values().map(|group| group.lock().unwritten()).sum::<usize>();
+    cluster.frozen_disk = Some(member(2));
+    propose(&mut cluster, GROUPS, 20);
+    cluster.run_for(20);
+    let before = queued(&cluster.nodes[2]);
+    cluster.run_for(20);
+    assert_eq!(queued(&cluster.nodes[2]), before);
+
+    cluster.frozen_disk = None;
+    cluster.run();
+    for group in (0..GROUPS).map(GroupId) {
+        assert_eq!(cluster.nodes[2].last_position(group), cluster.nodes[0].last_position(group));
+    }
+}
