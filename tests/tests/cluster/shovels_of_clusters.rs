@@ -281,3 +281,22 @@ fn a_shovel_on_a_node_with_outdated_metadata_does_not_displace_the_working_one()
         eventually("the backlog arrives", || u64::from(client.ready(&format!("in{number}"))) >= COUNT);
     }
 }
+
+#[test]
+fn an_election_starts_no_second_instance_of_a_shovel() {
+    const SHOVELS: usize = 36;
+    let mut cluster = Cluster::start_with("cluster.election_timeout = 3000\n");
+    cluster.is_whole();
+    let restarted = (crate::mqtt::metadata_leader(&cluster) + 1) % 3;
+    cluster.stop(restarted);
+    start_exchange_shovels(cluster.node((restarted + 1) % 3), SHOVELS);
+    cluster.start_one(restarted);
+    cluster.is_whole();
+    let leader = crate::mqtt::metadata_leader(&cluster);
+    let healthy: Vec<&Node> = (0..3).filter(|it| *it != leader).map(|it| cluster.node(it)).collect();
+    let connections = || healthy.iter().map(|node| node.log().matches("shovel connected").count()).sum::<usize>();
+    cluster.node(leader).signal(Signal::STOP);
+    eventually_within(Duration::from_secs(90), "the shovels of the leader have moved", || connections() >= SHOVELS);
+    eventually_within(Duration::from_secs(90), "each shovel runs once", || places(healthy[0]).len() == SHOVELS);
+    assert_eq!(connections(), SHOVELS);
+}

@@ -70,10 +70,24 @@ fn a_non_durable_queue_that_is_declared_on_a_standby_does_not_depend_on_it() {
     cluster.start_single("a");
     join(&mut cluster, "b", &format!("{STANDBY}{WITH_API}"), 0);
     eventually("the standby has caught up", || cluster.status(0).matches("has all data").count() == 2);
-    let standby = Http::of(cluster.node(1));
+    assert_non_durable_queues_outlive(&mut cluster, 1);
+}
+
+#[test]
+fn a_non_durable_queue_does_not_depend_on_a_standby_that_still_votes() {
+    let mut cluster = Cluster::start_with(WITH_API);
+    cluster.stop(2);
+    cluster.configure(2, STANDBY);
+    cluster.start_one(2);
+    cluster.is_whole();
+    assert_non_durable_queues_outlive(&mut cluster, 2);
+}
+
+fn assert_non_durable_queues_outlive(cluster: &mut Cluster, number: usize) {
+    let standby = Http::of(cluster.node(number));
     standby.done("PUT", "/api/queues/%2F/declared", r#"{"durable": false}"#);
     standby.done("POST", "/api/definitions", r#"{"queues": [{"name": "imported", "vhost": "/", "durable": false}]}"#);
-    cluster.kill(1);
+    cluster.kill(number);
     let mut client = Wire::open(cluster.node(0));
     for queue in ["declared", "imported"] {
         client.publish("", queue, "kept").has_ready(queue, 1);
