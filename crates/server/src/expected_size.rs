@@ -43,11 +43,16 @@ pub(crate) async fn wait(config: &Config, broker: &Broker, on_wait: impl FnOnce(
     let needed = majority(config);
     // With partial replication, a node can have its roles while a shard still has only its founder.
     let has_voters = || broker.admin().placement()["voters"].as_u64() >= Some(needed.min(MIN_REPLICAS) as u64);
+    // A future standby is not one of the expected nodes, even while it votes. The others could form a second majority.
+    let members = || {
+        let nodes = broker.node().membership().nodes();
+        nodes.iter().filter(|node| node.has_assigned_roles && !node.is_standby && !node.wants_standby).count()
+    };
     let may_serve = || {
         needed == 1
             // An older member serves clients, so this node stores their messages and must not give way to another cluster.
             || broker.admin().durable_queue_count() > 0
-            || broker.node().membership().nodes().iter().filter(|node| node.has_assigned_roles && !node.is_standby).count() >= needed && has_voters()
+            || members() >= needed && has_voters()
     };
     if !may_serve() {
         tracing::info!(

@@ -134,6 +134,35 @@ fn a_node_that_joins_a_discovered_node_waits_for_the_size_hint() {
 }
 
 #[test]
+fn a_standby_that_has_created_the_cluster_does_not_count_towards_the_size_hint() {
+    let Some(network) = Network::new(3) else { return };
+    let names = ["one", "two", "three"];
+    network.name_hosts(&names.map(|name| format!("{name} nodes.mq")));
+    let directory = tempfile::tempdir().expect("a directory");
+    let log = |number: usize| directory.path().join(format!("{number}.log"));
+    let begin = |number: usize| {
+        let config = format!(
+            "cluster_formation.peer_discovery_backend = dns\ncluster_formation.dns.hostname = nodes.mq\n\
+             cluster_formation.target_cluster_size_hint = 3\ncluster_formation.discovery_retry_limit = 1\n\
+             cluster_formation.discovery_retry_interval = 100\ncluster.standby = {}\nlog.file = {}\nlog.console = true\n",
+            number == 0,
+            log(number).display()
+        );
+        Starting::begin(Setup { host: Some(network.host(number)), ..setup(directory.path(), names[number], &config) })
+    };
+    let has_logged = |number, text| std::fs::read_to_string(log(number)).is_ok_and(|log| log.contains(text));
+    let standby = begin(0);
+    eventually("the standby has created the cluster", || has_logged(0, "waiting until 2 nodes"));
+    let member = begin(1);
+    eventually("the standby has handed over the metadata", || has_logged(1, "is now the metadata leader"));
+    for _ in 0..20 {
+        let (_, answer) = member.ctl(&["check_running"]);
+        assert!(answer.contains("2 nodes must join"), "{answer}");
+    }
+    let _nodes = [standby, member, begin(2)].map(|node| node.end().expect("it starts"));
+}
+
+#[test]
 fn a_node_that_is_named_by_ip_address_waits_until_dns_lists_the_expected_nodes() {
     let Some(network) = Network::new(2) else { return };
     network.name_hosts(&["nodes.mq".to_owned(), "unlisted".to_owned()]);
