@@ -8,6 +8,7 @@ use rustix::process::Signal;
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::disk::SmallDisk;
 use warrenmq_tests::http::{Http, WITH_API};
+use warrenmq_tests::limits::peak_resident_bytes;
 use warrenmq_tests::methods::{queue_declare, queue_delete, table, text};
 use warrenmq_tests::node::binary;
 use warrenmq_tests::stomp::{self, Stomp};
@@ -92,6 +93,32 @@ fn assert_non_durable_queues_outlive(cluster: &mut Cluster, number: usize) {
     for queue in ["declared", "imported"] {
         client.publish("", queue, "kept").has_ready(queue, 1);
     }
+}
+
+#[test]
+fn the_catch_up_of_a_standby_does_not_read_the_logs_of_all_shards_at_once() {
+    const SHARDS: u64 = 48;
+    const MESSAGE_BYTES: u64 = 9 << 20;
+    let config = format!("cluster.shards = {SHARDS}\nqueue_leader_locator = balanced\nbody_budget.absolute = 1MB\n");
+    let has_all_data = |cluster: &Cluster| cluster.status(0).matches("has all data").count() == 2;
+    let mut cluster = Cluster::empty();
+    cluster.start_single_with("a", &config);
+    join(&mut cluster, "b", &format!("{STANDBY}{config}"), 0);
+    eventually("all shards exist", || shards(cluster.node(0)).len() as u64 == SHARDS && has_all_data(&cluster));
+    cluster.stop(1);
+    let mut client = Wire::open(cluster.node(0));
+    client.call(confirm::Select::default());
+    let body = "x".repeat(MESSAGE_BYTES as usize);
+    for number in 1..=SHARDS {
+        let queue = format!("q{number}");
+        client.call(queue_declare(&queue).with(|m| m.durable = true));
+        client.publish("", &queue, &body).all_confirmed(number..=number);
+    }
+    let before = peak_resident_bytes(cluster.node(0).pid());
+    cluster.start_one(1);
+    eventually_within(Duration::from_secs(180), "the standby has caught up", || has_all_data(&cluster));
+    let growth = peak_resident_bytes(cluster.node(0).pid()) - before;
+    assert!(growth < SHARDS * MESSAGE_BYTES / 2, "{} MiB", growth >> 20);
 }
 
 /// A join changes each shard's configuration, as a move does.

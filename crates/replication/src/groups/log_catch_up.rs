@@ -15,6 +15,8 @@ use durable::METADATA;
 use parking_lot::Mutex;
 use runtime::background;
 use storage::{GroupId, Index, StorageError};
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
 
 use super::Groups;
 
@@ -24,6 +26,9 @@ const BURST: Duration = Duration::from_millis(250);
 const IDLE_TIME: Duration = Duration::from_secs(1);
 /// How often a delayed read checks whether commits have come to depend on it.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// A read returns at least one entry of any size, and congests a connection only when it has ended. Without this limit, all groups would
+/// read at once.
+const MAX_CONCURRENT_READS: usize = 4;
 /// The delay before entries that were unreadable are requested again.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long a leader waits for the followers that already have a corrupt entry to commit it.
@@ -36,6 +41,7 @@ pub(super) struct CatchUpLimit {
     /// For each group, the proposed bytes that no read has used as an exemption yet.
     growth: Box<[AtomicU64]>,
     times: Mutex<Times>,
+    reads: Arc<Semaphore>,
 }
 
 struct Times {
@@ -51,7 +57,13 @@ impl CatchUpLimit {
     pub(super) fn new(groups: usize) -> Self {
         let never = vec![Duration::ZERO; groups];
         let times = Mutex::new(Times { paid_until: Duration::ZERO, active_until: never.clone(), delayed_until: never });
-        Self { bytes_per_second: AtomicU64::new(0), growth: (0..groups).map(|_| AtomicU64::new(0)).collect(), times }
+        let growth = (0..groups).map(|_| AtomicU64::new(0)).collect();
+        Self {
+            bytes_per_second: AtomicU64::new(0),
+            growth,
+            times,
+            reads: Arc::new(Semaphore::new(MAX_CONCURRENT_READS)),
+        }
     }
 
     pub(super) fn count_proposed(&self, group: GroupId, bytes: usize) {
@@ -119,7 +131,7 @@ impl Groups {
 
     /// Reads entries and passes them to the group. The delay precedes the read, because entries can be overwritten meanwhile.
     pub(super) async fn read_for_follower(self: Arc<Self>, group: GroupId, from: Index, max_bytes: u64) {
-        let read_at = self.catch_up_limit.next_read_at();
+        let (read_at, mut permit) = (self.catch_up_limit.next_read_at(), None);
         let (followers, are_standbys) = loop {
             let followers = self.limited_followers(group, from);
             let is_congested = |member: &MemberId| self.peers.link(*member).is_some_and(|link| link.is_congested());
@@ -127,10 +139,17 @@ impl Groups {
                 true => RECHECK_INTERVAL,
                 false => read_at.saturating_sub(self.peers.now()),
             };
-            if followers.is_empty() || delay.is_zero() {
+            if followers.is_empty() || delay.is_zero() && permit.is_some() {
                 break (followers.len() as u64, followers.iter().all(|it| self.peers.is_standby(*it)));
             }
-            tokio::time::sleep(delay.min(RECHECK_INTERVAL)).await;
+            if delay.is_zero() {
+                let acquired = Arc::clone(&self.catch_up_limit.reads).acquire_owned();
+                permit = timeout(RECHECK_INTERVAL, acquired).await.ok().and_then(Result::ok);
+            } else {
+                // A congested follower must not delay the reads for the others.
+                permit = None;
+                tokio::time::sleep(delay.min(RECHECK_INTERVAL)).await;
+            }
         };
         background::run(move || match self.log.intact_entries(group, from, max_bytes) {
             Err(error) if error.is_refusal() || matches!(error, StorageError::Damaged(_)) => {
@@ -145,6 +164,7 @@ impl Groups {
                     }
                 }
                 self.with_node(|node, _| node.fetched(group, from, entries));
+                drop(permit);
             }
         });
     }
