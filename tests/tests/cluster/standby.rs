@@ -118,7 +118,7 @@ fn the_catch_up_of_a_standby_does_not_read_the_logs_of_all_shards_at_once() {
     cluster.start_one(1);
     eventually_within(Duration::from_secs(180), "the standby has caught up", || has_all_data(&cluster));
     let growth = peak_resident_bytes(cluster.node(0).pid()) - before;
-    assert!(growth < SHARDS * MESSAGE_BYTES / 2, "{} MiB", growth >> 20);
+    assert!(growth < SHARDS * MESSAGE_BYTES / 3, "{} MiB", growth >> 20);
 }
 
 /// A join changes each shard's configuration, as a move does.
