@@ -28,7 +28,7 @@ use topology::{BindingView, MessageHeaders, QueueKind, RouteSet};
 
 use crate::administration::Administration;
 use crate::request::Request;
-use crate::shovels::{METADATA_TIMEOUT, OUTDATED};
+use crate::shovels::OUTDATED;
 use crate::{Admin, AdminError};
 
 /// Until a shovel that has done its work is tried to be deleted again.
@@ -309,14 +309,10 @@ impl Host for ShovelHost {
         Box::pin(async {
             let Some(shared) = self.0.upgrade() else { return Vec::new() };
             let mut all = Vec::new();
-            let was_current = shared.node.catch_up(METADATA_TIMEOUT).await;
-            let responses = Admin::in_a_hurry(&shared).request_others(&Request::Shovels).await;
-            let had_metadata_leader = was_current && shared.node.catch_up(METADATA_TIMEOUT).await;
-            for (member, response) in responses {
+            for (member, response) in Admin::in_a_hurry(&shared).request_others(&Request::Shovels).await {
                 let mut rows: Vec<serde_json::Map<String, Value>> =
                     serde_json::from_slice(&response).unwrap_or_default();
-                // During an election, healthy nodes are outdated too. Their instances prevent a second one, but must not stop one.
-                rows.retain(|row| !(had_metadata_leader && row.contains_key(OUTDATED)));
+                // An election or a slow disk also makes a node outdated. Its instances prevent a second one, but must not stop one.
                 for row in rows.iter_mut().filter(|row| row.contains_key(OUTDATED)) {
                     row.insert("timestamp".to_owned(), LATEST_TIMESTAMP.into());
                 }

@@ -14,8 +14,7 @@ use crate::{Admin, AdminError, Row};
 /// those shovels.
 pub(crate) const OUTDATED: &str = "outdated";
 /// How long a node waits for current metadata before it sends its rows. The requester must still be waiting afterwards.
-pub(crate) const METADATA_TIMEOUT: Duration =
-    crate::elsewhere::SHORT_TIMEOUT.checked_div(2).expect("the divisor is not zero");
+const METADATA_TIMEOUT: Duration = crate::elsewhere::SHORT_TIMEOUT.checked_div(2).expect("the divisor is not zero");
 
 impl Admin {
     /// How all shovels are, in the words of RabbitMQ's API.

@@ -146,7 +146,8 @@ pub trait Host: Network {
     /// Whether this node may run shovels that the placement assigns to another one.
     fn may_keep_shovels(&self) -> bool;
 
-    /// The status rows of the shovels on the other nodes that respond in time and have current metadata.
+    /// The status rows of the shovels on the other nodes that respond in time. An instance whose queue may have been deleted counts as
+    /// the newest.
     fn remote_shovels(&self) -> RemoteStatus<'_>;
 
     /// Whether a running restore can have bindings of existing exchanges that it has not created yet.
