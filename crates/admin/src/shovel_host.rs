@@ -33,6 +33,9 @@ use crate::{Admin, AdminError};
 
 /// Until a shovel that has done its work is tried to be deleted again.
 const DELETE_AGAIN: Duration = Duration::from_secs(1);
+/// How long a node that has just started waits for its links to running members. The link to one of them can be broken.
+const LINK_TIMEOUT: Duration = Duration::from_secs(5);
+const LINK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Sorts after the `timestamp` of every shovel.
 const LATEST_TIMESTAMP: &str = "9999-12-31 23:59:59";
 /// The reply code for a virtual host or a login that is refused.
@@ -51,7 +54,11 @@ impl Administration {
         }
         let shovels = Arc::new(Shovels::new(Arc::new(ShovelHost(Arc::downgrade(self)))));
         if self.shovels.set(Arc::clone(&shovels)).is_ok() {
-            tokio::spawn(async move { shovels.keep().await });
+            let node = Arc::downgrade(&self.node);
+            tokio::spawn(async move {
+                let _ = tokio::time::timeout(LINK_TIMEOUT, await_links(node)).await;
+                shovels.keep().await;
+            });
         }
     }
 
@@ -135,6 +142,18 @@ impl Administration {
             }
         }
         all
+    }
+}
+
+/// Returns when this node is connected to each member that its peers reach. It is ready with a majority, and would take the other members
+/// for stopped and start second instances of their shovels.
+async fn await_links(node: Weak<Node>) {
+    let lacks_link = |node: Arc<Node>| {
+        let nodes = node.membership().nodes();
+        nodes.iter().any(|it| !it.is_running && !it.is_standby && node.peers().is_reached_by_peer(it.member))
+    };
+    while node.upgrade().is_some_and(lacks_link) {
+        tokio::time::sleep(LINK_POLL_INTERVAL).await;
     }
 }
 

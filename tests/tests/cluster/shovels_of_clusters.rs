@@ -300,3 +300,21 @@ fn an_election_starts_no_second_instance_of_a_shovel() {
     eventually_within(Duration::from_secs(90), "each shovel runs once", || places(healthy[0]).len() == SHOVELS);
     assert_eq!(connections(), SHOVELS);
 }
+
+#[test]
+fn a_restarted_node_starts_no_shovel_of_a_member_that_it_reaches_late() {
+    const SHOVELS: usize = 24;
+    let (mut cluster, proxies) = Cluster::start_with_proxies("", |_| {});
+    cluster.is_whole();
+    let leader = crate::mqtt::metadata_leader(&cluster);
+    let [restarted, late] = [1, 2].map(|step| (leader + step) % 3);
+    cluster.stop(restarted);
+    start_exchange_shovels(cluster.node(leader), SHOVELS);
+    let link = [(restarted, late), (late, restarted)];
+    proxies.block(&link);
+    cluster.start_one(restarted);
+    assert_eq!(places(cluster.node(leader)).len(), SHOVELS);
+    proxies.unblock(&link);
+    cluster.is_whole();
+    assert_eq!(places(cluster.node(leader)).len(), SHOVELS);
+}
