@@ -316,5 +316,9 @@ fn a_restarted_node_starts_no_shovel_of_a_member_that_it_reaches_late() {
     assert_eq!(places(cluster.node(leader)).len(), SHOVELS);
     proxies.unblock(&link);
     cluster.is_whole();
-    assert_eq!(places(cluster.node(leader)).len(), SHOVELS);
+    cluster.stop(late);
+    eventually("the restarted node runs shovels", || {
+        let places = places(cluster.node(leader));
+        places.len() == SHOVELS && places.iter().collect::<BTreeSet<_>>().len() == 2
+    });
 }
