@@ -32,7 +32,7 @@ pub struct Config {
     /// The unacknowledged append messages per follower and group. A message has at least one entry, whatever its size.
     pub inflight_appends: usize,
     /// The bytes that all groups of a leader may have in flight to one follower, which keeps them in memory until they are on its disk.
-    /// Beyond that, each group has one append in flight. The default sustains 300 MB/s with a round trip of 100 ms.
+    /// Beyond that, each group has one append in flight. The default is the window for about 300 MB/s at a round trip of 100 ms.
     pub inflight_bytes: usize,
     /// Bytes that a leader may have proposed in a group and not committed. Further proposals are refused, and publishers wait.
     /// A larger entry is accepted when no other is in flight.
