@@ -62,6 +62,14 @@ impl Admin {
         self.node.membership().nodes().iter().map(|node| self.node_row(node)).collect()
     }
 
+    /// The number of members that count towards the size hint, and how many of them are running. Current and future standbys do not count.
+    #[must_use]
+    pub fn cluster_size(&self) -> (usize, usize) {
+        let mut nodes = self.node.membership().nodes();
+        nodes.retain(|node| !node.is_standby && !node.wants_standby);
+        (nodes.len(), nodes.iter().filter(|node| node.is_running).count())
+    }
+
     fn node_row(&self, node: &ClusterNode) -> Row {
         row([
             ("name", node.name.as_str().into()),
@@ -253,7 +261,11 @@ impl Admin {
         self.node.close_to_clients(false);
         self.node.groups().revive();
         start_listeners();
-        tracing::info!("node was revived from maintenance (drain) mode and accepts clients again");
+        if self.node.is_standby() {
+            tracing::info!("node was revived from maintenance (drain) mode; as a standby, it accepts no clients");
+        } else {
+            tracing::info!("node was revived from maintenance (drain) mode and accepts clients again");
+        }
     }
 
     /// The queues that would lose their quorum if this node stopped, one per line. Only voters that have caught up and are connected

@@ -159,7 +159,9 @@ fn a_standby_that_has_created_the_cluster_does_not_count_towards_the_size_hint()
         let (_, answer) = member.ctl(&["check_running"]);
         assert!(answer.contains("2 nodes must join"), "{answer}");
     }
-    let _nodes = [standby, member, begin(2)].map(|node| node.end().expect("it starts"));
+    let nodes = [standby, member, begin(2)].map(|node| node.end().expect("it starts"));
+    let check = nodes[1].ctl(&["has_reached_target_cluster_size"]);
+    assert!(!check.status.success(), "two members and a standby are not three nodes: {check:?}");
 }
 
 #[test]

@@ -66,6 +66,16 @@ fn a_standby_tells_a_stomp_client_that_it_accepts_no_connections() {
 }
 
 #[test]
+fn a_standby_fails_the_aliveness_test() {
+    let mut cluster = Cluster::empty();
+    cluster.start_single_with("a", WITH_API);
+    join(&mut cluster, "b", &format!("{STANDBY}{WITH_API}"), 0);
+    eventually("the standby has caught up", || cluster.status(0).matches("has all data").count() == 2);
+    let status = |number| Http::of(cluster.node(number)).ask("GET", "/api/aliveness-test/%2F", "").status;
+    assert_eq!([status(0), status(1)], [200, 503]);
+}
+
+#[test]
 fn a_non_durable_queue_that_is_declared_on_a_standby_does_not_depend_on_it() {
     let mut cluster = Cluster::empty();
     cluster.start_single("a");

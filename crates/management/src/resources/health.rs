@@ -130,14 +130,12 @@ pub(crate) async fn below_connection_limit(call: &mut Call) -> Outcome {
     }
 }
 
-/// The cluster has at least its target number of members. A member that is down counts.
+/// The cluster has at least its target number of members. A member that is down counts, and a standby does not.
 pub(crate) async fn cluster_size(call: &mut Call) -> Outcome {
-    let nodes = call.admin.nodes();
-    let (members, expected) = (nodes.len(), call.site.facts.target_cluster_size);
+    let ((members, online), expected) = (call.admin.cluster_size(), call.site.facts.target_cluster_size);
     if members >= expected {
         return ok();
     }
-    let online = nodes.iter().filter(|node| node["running"] == true).count();
     failed(
         "target cluster size is not reached",
         json!({"cluster_size": members, "target_cluster_size": expected, "online": online, "target": expected}),
@@ -187,10 +185,13 @@ pub(crate) async fn leaders(call: &mut Call) -> Outcome {
     failed("There are leaderless quorum queues", json!({"queues": queues}))
 }
 
-/// The user can open a channel in the virtual host, and the node has a quorum.
+/// The user can open a channel in the virtual host, and the node has a quorum and is no standby.
 pub(crate) async fn aliveness(call: &mut Call) -> Outcome {
     let vhost = call.vhost()?;
     call.client(&vhost)?;
+    if call.admin.is_standby() {
+        return not_ready(NotReady::Standby);
+    }
     call.admin.check_metadata_lease().await.map_or_else(not_ready, |()| ok())
 }
 

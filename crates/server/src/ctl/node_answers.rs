@@ -96,10 +96,8 @@ pub(super) async fn answer(admin: &Admin, app: &App, request: &Request) -> Resul
         }
         "check_if_any_deprecated_features_are_used" => Ok(Answer::Value(used_features(admin).into())),
         "has_reached_target_cluster_size" => {
-            let nodes = admin.nodes();
-            let running = nodes.iter().filter(|node| node["running"] == true).count();
-            let wanted = target_cluster_size(admin, app);
-            Ok(Answer::Value(json!({"members": nodes.len(), "running": running, "wanted": wanted})))
+            let ((members, running), wanted) = (admin.cluster_size(), target_cluster_size(admin, app));
+            Ok(Answer::Value(json!({"members": members, "running": running, "wanted": wanted})))
         }
         "os_env" => {
             let variables: BTreeMap<_, _> =
@@ -226,10 +224,10 @@ pub(super) async fn others(app: &App, admin: &Admin) -> BTreeMap<String, Value> 
     said
 }
 
-/// The target cluster size hint if it applies, and otherwise the number of members.
+/// The target cluster size hint if it applies, and otherwise the number of members without standbys.
 pub(super) fn target_cluster_size(admin: &Admin, app: &App) -> usize {
     match app.config.cluster.expected_nodes {
-        0 => admin.nodes().len(),
+        0 => admin.cluster_size().0,
         hint => hint,
     }
 }

@@ -36,7 +36,7 @@ pub(super) const FUNCTIONS: &[(&str, Local)] = &[
         Some(Term::count(app.broker.node().peers().timeouts().silence().as_secs()))
     }),
     ("rabbit_nodes:reached_target_cluster_size/0", |admin, app, _| {
-        Some(Term::boolean(members(admin).len() >= target_cluster_size(admin, app)))
+        Some(Term::boolean(admin.cluster_size().0 >= target_cluster_size(admin, app)))
     }),
     ("rabbit_nodes:target_cluster_size_hint/0", |admin, app, _| Some(Term::count(target_cluster_size(admin, app)))),
     ("rabbit_nodes:total_count/0", |admin, _, _| Some(Term::count(members(admin).len()))),
