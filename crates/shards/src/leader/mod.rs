@@ -44,8 +44,8 @@ use crate::settings_gate::{SettingsGate, SettingsSource};
 
 /// How long settlements wait for an entry that they can share.
 const SETTLE_MS: u64 = 5;
-/// The delay that replaces [`SETTLE_MS`] while the entry has deferred messages. Turns on the log thread use it too, because each
-/// timer wakes the shard's task.
+/// The delay that replaces [`SETTLE_MS`] while the entry has deferred messages. Turns on the log thread use it too, because an
+/// expired deadline moves a turn to the shard's task.
 /// The acknowledgement of a deferred message waits for two entries, and must be on disk within 50 ms.
 const DEFER_MS: u64 = 16;
 /// The delay before a refused proposal is repeated.

@@ -14,7 +14,8 @@ impl Replica {
     pub(super) fn apply(&mut self, committed: &Committed, clients: &mut Clients) {
         let Committed { payload, tail, location, index, .. } = committed;
         self.state.count_applied(payload.len() + tail.len());
-        let Some(decoded) = entry::decode_committed(committed) else {
+        let prepared = self.decoded.pop_front_if(|(decoded_index, _)| decoded_index == index);
+        let Some(decoded) = prepared.map(|(_, decoded)| decoded).or_else(|| entry::decode_committed(committed)) else {
             // The leader runs a newer release, or this node's memory is corrupt.
             tracing::error!(shard = self.state.id.0, %index, "cannot decode a committed Raft entry; aborting the process");
             panic!("cannot decode entry {index} of shard {}", self.state.id);

@@ -12,12 +12,14 @@ use crate::leader::entry_builder::bytes_of;
 
 impl Replica {
     /// Whether the inputs are few publishes and acknowledgements, their commits or their results, and the turn needs no disk.
-    pub(crate) fn can_run_inline(
-        &self,
+    /// The entries that it decodes are kept for the next turn, on whichever thread that runs.
+    pub(crate) fn prepare_inline(
+        &mut self,
         inputs: &[ShardInput],
         connections: &ShardConnections,
         limits: InlineLimits,
     ) -> bool {
+        self.decoded.clear();
         let (mut steps, mut bytes, mut queues) = (0, 0, Vec::new());
         for input in inputs {
             let entries = match input {
@@ -59,15 +61,20 @@ impl Replica {
             for committed in entries {
                 bytes += committed.payload.len();
                 let decoded = (bytes <= limits.bytes).then(|| entry::decode_committed(committed)).flatten();
-                for op in decoded.map(|decoded| decoded.ops).unwrap_or_default() {
+                let Some(decoded) = decoded else { return false };
+                for op in &decoded.ops {
                     match op {
                         LogOp::Enqueue { targets, .. } => queues.extend(targets.as_slice()),
-                        LogOp::Remove { queue, .. } | LogOp::Delivered { queue, .. } => queues.push(queue),
+                        LogOp::Remove { queue, .. } | LogOp::Delivered { queue, .. } => queues.push(*queue),
                         LogOp::Batch { .. } => {}
                         _ => return false,
                     }
                     steps += 1;
                 }
+                if steps > limits.steps {
+                    return false;
+                }
+                self.decoded.push_back((committed.index, decoded));
             }
         }
         bytes <= limits.bytes

@@ -3,9 +3,11 @@
 mod apply;
 mod inline;
 
+use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 
 use cluster::{Event as GroupEvent, LeaseTerm, MemberId, ProposeError};
+use durable::entry::Decoded;
 use durable::moving::Repair;
 use durable::{Capture, Reader, timestamp_of};
 use inboxes::{Event, FeatureLevel, LeaderInput, Limit, Query, ReplicaInput, ShardInput};
@@ -43,6 +45,8 @@ pub(crate) struct Replica {
     deferred: Vec<DeferredInput>,
     /// The effects that are not dispatched yet. Only an inline turn leaves any.
     effects: Vec<Effect>,
+    /// The committed entries that [`Self::prepare_inline`] has decoded for this turn.
+    decoded: VecDeque<(Index, Decoded)>,
     /// The applied index, if it has advanced in this turn.
     unreported: Option<Index>,
     /// The stream chunks of the entry that is being applied.
@@ -76,6 +80,7 @@ impl Replica {
             led_epoch: 0,
             deferred: Vec::new(),
             effects: Vec::new(),
+            decoded: VecDeque::new(),
             unreported: None,
             stream_appends: StreamAppends::default(),
             read_barriers: Vec::new(),
@@ -130,6 +135,7 @@ impl Replica {
     }
 
     pub(crate) fn end_turn(&mut self, clients: &mut Clients) {
+        self.decoded.clear();
         self.lead(clients);
         self.stop_if_unreadable();
         self.dispatch(clients);

@@ -7,13 +7,14 @@ use std::any::Any;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use inboxes::{ReplicaInput, ShardInput, wait_for_input};
+use inboxes::{ReplicaInput, ShardInput};
 use parking_lot::{Mutex, MutexGuard};
 use replication::{InlineLimits, InlineTurn};
 use runtime::{AbortOnPanic, Mailbox, TurnLoad, YieldPolicy, abort_on_panic, clock};
 use tokio::runtime::Handle;
 use topology::ShardId;
 
+use super::deadline::Deadline;
 use super::turn_watch::TurnWatch;
 use super::{ShardTask, lock_shard};
 use crate::catch_up::{Follower, Transfers};
@@ -29,6 +30,7 @@ const DETACH_POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub(crate) struct SharedTask {
     /// The holder of the lock runs a turn.
     task: Mutex<ShardTask>,
+    deadline: Deadline,
     watch: TurnWatch,
 }
 
@@ -42,7 +44,7 @@ async fn run(shared: Arc<SharedTask>, mailbox: Arc<Mailbox<ShardInput>>) {
     shared.between_turns(&mut |transfers, state| transfers.compact_incoming(state));
     let (mut timer, mut yield_policy) = (clock::Timer::default(), YieldPolicy::default());
     loop {
-        wait_for_input(&mailbox, &mut timer, shared.watch.during(|| shared.next_wake_up())).await;
+        shared.deadline.wait(&mailbox, &mut timer).await;
         yield_policy.pause(&mailbox, shared.watch.during(|| shared.turn(&mailbox))).await;
     }
 }
@@ -50,7 +52,7 @@ async fn run(shared: Arc<SharedTask>, mailbox: Arc<Mailbox<ShardInput>>) {
 impl SharedTask {
     pub(crate) fn start(context: &Arc<ShardContext>, id: ShardId, restored: Option<Restored>) -> Weak<Self> {
         let task = Mutex::new(ShardTask::new(Arc::clone(context), context.table().durable_slot(id)));
-        let shared = Arc::new(Self { task, watch: TurnWatch::default() });
+        let shared = Arc::new(Self { task, deadline: Deadline::default(), watch: TurnWatch::default() });
         if let Some(restored) = restored {
             shared.attach_replica(context, id, restored);
         }
@@ -94,19 +96,13 @@ impl SharedTask {
         lock_shard(&self.task)
     }
 
-    /// Records and returns the deadline for which the task will sleep.
-    fn next_wake_up(&self) -> Option<u64> {
-        let mut task = self.lock();
-        task.wakes_at_ms = task.replica.as_ref().and_then(Replica::next_timer);
-        task.wakes_at_ms
-    }
-
     fn turn(&self, mailbox: &Mailbox<ShardInput>) -> TurnLoad {
         // Inputs leave the mailbox under the lock, so that an inline turn cannot overtake them.
         let (mut task, mut inputs) = (self.lock(), Vec::new());
         mailbox.take(&mut inputs);
         let items = inputs.len();
         task.turn(inputs);
+        self.deadline.set(task.next_timer());
         TurnLoad {
             items,
             has_more_work: task.replica.as_ref().is_some_and(|it| it.state().queues.has_unfinished_work()),
@@ -126,11 +122,8 @@ impl InlineTurn for SharedTask {
         if inputs.is_empty() {
             return true;
         }
-        if !task
-            .replica
-            .as_ref()
-            .is_some_and(|replica| replica.can_run_inline(&inputs, &task.clients.connections, limits))
-        {
+        let ShardTask { replica, clients, .. } = &mut *task;
+        if !replica.as_mut().is_some_and(|replica| replica.prepare_inline(&inputs, &clients.connections, limits)) {
             mailbox.put_back(&mut inputs);
             return false;
         }
@@ -138,10 +131,8 @@ impl InlineTurn for SharedTask {
         task.clients.connections.is_inline = true;
         task.turn(inputs);
         task.clients.connections.is_inline = false;
-        let timer = task.replica.as_ref().and_then(Replica::next_timer);
-        let is_earlier = timer.is_some_and(|timer| task.wakes_at_ms.is_none_or(|at| timer < at));
-        if is_earlier || task.replica.as_ref().is_some_and(Replica::has_effects) {
-            task.wakes_at_ms = timer;
+        self.deadline.set_inline(task.next_timer(), mailbox);
+        if task.replica.as_ref().is_some_and(Replica::has_effects) {
             mailbox.send(ShardInput::Wake);
         }
         true

@@ -1,5 +1,6 @@
 //! The task of a shard whose leader can be another node: a forwarder, and a replica if this node stores the shard.
 
+mod deadline;
 pub(crate) mod durable_shard;
 pub(crate) mod remote_memory;
 mod turn_watch;
@@ -33,8 +34,6 @@ struct ShardTask {
     slot: ShardSlot,
     clients: Clients,
     replica: Option<Replica>,
-    /// The deadline for which the task is sleeping. A turn on the log thread wakes the task if it needs an earlier one.
-    wakes_at_ms: Option<u64>,
     /// The responses to [`ClientInput::AwaitDetachments`], while a detachment is pending.
     detached: Vec<oneshot::Sender<()>>,
 }
@@ -42,7 +41,7 @@ struct ShardTask {
 impl ShardTask {
     fn new(context: Arc<ShardContext>, slot: ShardSlot) -> Self {
         let clients = Clients::new(slot, context.peers().incarnation());
-        Self { context, slot, clients, replica: None, wakes_at_ms: None, detached: Vec::new() }
+        Self { context, slot, clients, replica: None, detached: Vec::new() }
     }
 
     fn turn(&mut self, inputs: Vec<ShardInput>) {
@@ -52,6 +51,11 @@ impl ShardTask {
         }
         inputs.into_iter().for_each(|input| self.receive(input));
         self.end_turn();
+    }
+
+    /// When the shard needs a turn even without input.
+    fn next_timer(&self) -> Option<u64> {
+        self.replica.as_ref()?.next_timer()
     }
 
     fn receive(&mut self, input: ShardInput) {
