@@ -418,8 +418,11 @@ fn decode_enqueue(marks: Marks, input: &mut &[u8]) -> Option<LogOp> {
     let targets = if count == 1 {
         Targets::One(QueueId(varint::take(input)?))
     } else {
-        let targets = (0..count).map(|_| varint::take(input).map(QueueId));
-        Targets::Many(targets.collect::<Option<Vec<_>>>()?.into())
+        let mut targets = Vec::with_capacity(count);
+        for _ in 0..count {
+            targets.push(QueueId(varint::take(input)?));
+        }
+        Targets::Many(targets.into())
     };
     let message = MessageRef {
         buffer: 0,

@@ -134,17 +134,20 @@ pub(crate) struct Lease {
     contact: Duration,
     /// What it takes until a quorum has answered: the longest of late, slowly forgotten.
     round_trip: Duration,
+    /// The last result of [`Lease::until`] and its configuration, while `answered` is unchanged. Every turn of a leader needs it.
+    computed: Option<(Configuration, Duration)>,
 }
 
 impl Lease {
     /// No node was heard of: a new leader.
     pub(crate) fn clear(&mut self) {
-        (self.answered, self.contact) = (BTreeMap::new(), Duration::ZERO);
+        (self.answered, self.contact, self.computed) = (BTreeMap::new(), Duration::ZERO, None);
     }
 
     /// A peer answered a heartbeat. It counts its promise from when the heartbeat came, which was later than it was sent; a tenth
     /// is for clocks of unlike speed.
     pub(crate) fn heard(&mut self, peer: MemberId, stamp: Stamp) {
+        self.computed = None;
         let Answered { sent, until } = self.answered.entry(peer).or_default();
         *sent = stamp.sent.max(*sent);
         *until = (stamp.sent + stamp.promise * 9 / 10).max(*until);
@@ -153,10 +156,14 @@ impl Lease {
     /// A peer's link is closed.
     pub(crate) fn forget(&mut self, peer: MemberId) {
         self.answered.remove(&peer);
+        self.computed = None;
     }
 
     /// Until when a quorum is bound: zero if it is not, `MAX` if `me` is a quorum.
     pub(crate) fn until(&mut self, me: MemberId, configuration: &Configuration, now: Duration) -> Duration {
+        if let Some((_, until)) = self.computed.as_ref().filter(|(known, _)| known == configuration) {
+            return *until;
+        }
         let answered = |member: &MemberId| self.answered.get(member).copied().unwrap_or_default();
         let contact = by_quorum(me, configuration, |member| answered(member).sent);
         let until = by_quorum(me, configuration, |member| answered(member).until);
@@ -164,6 +171,7 @@ impl Lease {
             self.contact = contact;
             self.round_trip = now.saturating_sub(contact).max(self.round_trip * 15 / 16);
         }
+        self.computed = Some((configuration.clone(), until));
         until
     }
 

@@ -40,7 +40,7 @@ impl Leader {
         let is_held = self.settings.is_waiting()
             && !self.settings.covers_own_batch(self.next_own)
             && !self.settings.admits_uncovered();
-        if is_held || !self.may_serve(&cx.env) {
+        if self.next_own == cx.forwarder.next_number() || is_held || !self.may_serve(&cx.env) {
             return;
         }
         let pending = cx.forwarder.pending_from(self.next_own);

@@ -162,11 +162,13 @@ impl Leader {
 
     /// Continues the batches whose entries are committed. Their commands can deliver messages, so this needs the lease.
     pub(super) fn complete(&mut self, cx: &mut Context<'_, impl Environment>) {
-        if !self.may_serve(&cx.env) {
+        let committed = self.proposals.last_committed();
+        let has_work = self.batches.ready_at(0, committed).is_some() || self.settlements.has_committed(committed);
+        if !has_work || !self.may_serve(&cx.env) {
             return;
         }
         // A batch that has to wait delays only the later ones of its connection. They stay in the queue, before `at`.
-        let (committed, mut waiting, mut at) = (self.proposals.last_committed(), FxHashSet::default(), 0);
+        let (mut waiting, mut at) = (FxHashSet::default(), 0);
         while let Some(id) = self.batches.ready_at(at, committed) {
             let OpenBatch { from, batch, next_op, is_settling, departure } = self.batches.get_mut(id).clone();
             if waiting.contains(&batch.connection) {

@@ -75,6 +75,11 @@ impl Settlements {
         }
     }
 
+    /// Whether [`Self::take_committed`] has a batch to remove.
+    pub(super) fn has_committed(&self, committed: u64) -> bool {
+        self.logged.front().is_some_and(|(entry, _)| *entry <= committed)
+    }
+
     /// Removes the batches whose settlements are committed.
     pub(super) fn take_committed(&mut self, committed: u64) -> impl Iterator<Item = BatchId> {
         std::iter::from_fn(move || self.logged.pop_front_if(|(entry, _)| *entry <= committed)).flat_map(|(_, ids)| ids)

@@ -423,6 +423,8 @@ fn durable_entries(ops: Vec<Op>, turn: Turn<'_>, own: &[Bytes], shares_from: usi
         Turn::Part(data) => data,
     };
     let (mut entries, mut current) = (Vec::new(), DurableEntry::default());
+    // Most turns have one entry for a shard.
+    current.ops.reserve(ops.len());
     let (mut annotation_bytes, mut target_count) = (0, 0);
     for mut op in ops {
         if let Op::Annotate { annotations, .. } = &op {
