@@ -3,6 +3,7 @@
 //! The modules `linux` and `portable` have the same functions, and this crate exports those of the target. Other crates
 //! contain no `cfg(target_os)`. The tests run against both modules on Linux.
 
+mod direct_buffer;
 #[cfg(target_os = "linux")]
 mod linux;
 #[cfg(any(test, not(target_os = "linux")))]
@@ -14,6 +15,7 @@ use std::io;
 use rustix::io::Errno;
 use rustix::process::{Pid, Resource, getrlimit, test_kill_process};
 
+pub use direct_buffer::DirectBuffer;
 #[cfg(target_os = "linux")]
 pub use linux::*;
 #[cfg(not(target_os = "linux"))]

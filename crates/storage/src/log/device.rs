@@ -9,6 +9,8 @@ use std::time::Duration;
 const SLOW_SYNC: Duration = Duration::from_micros(600);
 /// The allowance for each byte of a sync: 250 MB/s.
 const TIME_PER_BYTE: Duration = Duration::from_nanos(4);
+/// A sync within this larger allowance, 83 MB/s, does not count. It can have waited for bandwidth, which overlapping syncs do not add.
+const MAX_TIME_PER_BYTE: Duration = Duration::from_nanos(12);
 /// The class changes when the score has moved by this much. A slow sync adds one, so single stalls do not change it.
 const HYSTERESIS: u8 = 32;
 /// What a fast sync subtracts. A busy CPU delays most syncs of a fast device, but a slow device has almost no fast syncs.
@@ -29,8 +31,11 @@ pub(super) struct Device {
 impl Device {
     /// Records a completed sync. `is_contended`: another submission arrived before it completed.
     pub(super) fn record(&mut self, elapsed: Duration, bytes: u32, is_contended: bool) {
-        let is_slow = elapsed > SLOW_SYNC + TIME_PER_BYTE * bytes;
-        self.score = if is_slow { HYSTERESIS.min(self.score + 1) } else { self.score.saturating_sub(FAST_SYNC_WEIGHT) };
+        if elapsed <= SLOW_SYNC + TIME_PER_BYTE * bytes {
+            self.score = self.score.saturating_sub(FAST_SYNC_WEIGHT);
+        } else if elapsed > SLOW_SYNC + MAX_TIME_PER_BYTE * bytes {
+            self.score = HYSTERESIS.min(self.score + 1);
+        }
         self.is_slow = if self.is_slow { self.score > 0 } else { self.score == HYSTERESIS };
         self.overlap_credit = if is_contended { CONTENTION_MEMORY } else { self.overlap_credit.saturating_sub(1) };
     }
@@ -65,6 +70,16 @@ mod tests {
         }
         record(&mut device, 100, SLOW, 1 << 20, true);
         assert!(!device.is_slow() && !device.wants_overlap());
+    }
+
+    #[test]
+    fn syncs_that_bandwidth_explains_keep_the_class() {
+        for is_slow in [false, true] {
+            let mut device = Device::default();
+            record(&mut device, HYSTERESIS, if is_slow { SLOW } else { FAST }, 1000, true);
+            record(&mut device, 100, Duration::from_millis(32), 4 << 20, true);
+            assert_eq!(device.is_slow(), is_slow);
+        }
     }
 
     #[test]

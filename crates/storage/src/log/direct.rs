@@ -8,6 +8,8 @@ use std::{
     sync::Arc,
 };
 
+use platform::DirectBuffer;
+
 use super::writer::CurrentFile;
 use crate::{
     fs::{BLOCK_BYTES, File, FileSystem},
@@ -23,8 +25,7 @@ const BUFFER_BYTES: usize = 1 << 20;
 pub(super) struct DirectWriter {
     /// The descriptor is `None` if that file cannot be written directly.
     opened: Option<(FileNumber, Option<Arc<dyn File>>)>,
-    /// Has one spare block, so that it contains an aligned buffer.
-    memory: Vec<u8>,
+    buffer: Option<DirectBuffer>,
     /// The buffer begins with the file's partial last block if the file ends here.
     tail_end: Option<u32>,
 }
@@ -48,11 +49,11 @@ impl DirectWriter {
         if (file.end + length).next_multiple_of(BLOCK_BYTES) > file.capacity {
             return Ok(false);
         }
-        if self.memory.is_empty() {
-            self.memory = vec![0; BUFFER_BYTES + BLOCK];
+        if self.buffer.is_none() {
+            self.buffer = DirectBuffer::new().ok();
         }
-        let start = self.memory.as_ptr().addr().wrapping_neg() % BLOCK;
-        let buffer = &mut self.memory[start..][..BUFFER_BYTES];
+        let Some(buffer) = &mut self.buffer else { return Ok(false) };
+        let buffer = &mut buffer.as_mut_slice()[..BUFFER_BYTES];
         let tail = file.end as usize % BLOCK;
         let offset = u64::from(file.end) - tail as u64;
         if !has_tail && tail > 0 && file.file.read_at(&mut buffer[..tail], offset).ok() != Some(tail) {
