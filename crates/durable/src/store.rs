@@ -185,6 +185,8 @@ impl Store {
         let (segments, _) = Segments::open(Arc::clone(&fs), &dir.join("segments"), identity.node, options_of_segments)?;
         // The directories that were just made: what is promised of their contents holds for them, too.
         fs.sync_dir(dir).map_err(io("sync", dir))?;
+        // This keeps a descriptor open for the later syncs.
+        fs.sync_dir(&dir.join(STREAMS)).map_err(io("sync", &dir.join(STREAMS)))?;
         let (dir, threads) = (dir.to_path_buf(), Mutex::new(None));
         let store = Self {
             log,

@@ -166,7 +166,7 @@ impl FileSystem for DiskFs {
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let deadline = Instant::now() + DIRECTORY_PATIENCE;
         loop {
-            match fs::File::open(dir) {
+            match crate::open_dirs::open(dir) {
                 Err(error) if is_passing(&error) && Instant::now() < deadline => thread::sleep(REFUSAL_INTERVAL),
                 opened => return opened?.sync_all(),
             }
@@ -325,7 +325,10 @@ pub fn is_displaced(fs: &dyn FileSystem, path: &Path, known: Option<Inode>, min_
 const MAX_UNOPENED_COPIES: u32 = 100;
 
 /// Creates a file, and first its directory if another program has deleted that.
-pub(crate) fn create_with_dir(fs: &(impl FileSystem + ?Sized), path: &Path) -> io::Result<Arc<dyn File>> {
+///
+/// # Errors
+/// The file exists, or cannot be created.
+pub fn create_with_dir(fs: &(impl FileSystem + ?Sized), path: &Path) -> io::Result<Arc<dyn File>> {
     match (fs.create(path), path.parent()) {
         (Err(error), Some(dir)) if error.kind() == io::ErrorKind::NotFound => {
             fs.create_dir(dir)?;

@@ -40,6 +40,7 @@ pub mod identity;
 mod interval;
 mod latencies;
 pub mod log;
+mod open_dirs;
 mod pinned_dir;
 pub mod segment;
 mod sharing;

@@ -76,7 +76,7 @@ impl Files {
 
     /// Makes a file, in place of one that a write which failed may have left.
     pub(crate) fn create(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        match self.fs.create(path) {
+        match storage::fs::create_with_dir(&*self.fs, path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                 self.fs.remove(path)?;
                 self.fs.create(path)

@@ -4,7 +4,10 @@
 //! streams waits for a descriptor, so that wait must not depend on a snapshot.
 
 use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use crate::stream::Stream;
 use crate::streams::Streams;
@@ -12,7 +15,37 @@ use crate::streams::Streams;
 /// A stream with more unsynced files is synced early. A segment has two files, so only small segments reach this limit.
 const MAX_UNSYNCED_FILES: usize = 64;
 
+/// An upper bound of the files that the appends of all streams keep open.
+#[derive(Default)]
+pub(crate) struct OpenedFiles {
+    /// The files that were opened since the last [`Streams::close_files_beyond`] closed all.
+    count: AtomicU64,
+    /// Held while all files are closed, so that other threads open no further ones.
+    closing: Mutex<()>,
+}
+
+impl OpenedFiles {
+    /// Counts a segment and its index.
+    pub(crate) fn count_segment(&self) {
+        self.count.fetch_add(2, Ordering::Relaxed);
+    }
+}
+
 impl Streams {
+    /// Syncs and closes the files of all streams if appends may keep more than `limit` open. It is cheap otherwise.
+    ///
+    /// # Errors
+    /// A sync has failed.
+    pub fn close_files_beyond(&self, limit: u64) -> io::Result<()> {
+        let OpenedFiles { count, closing } = &*self.opened_files;
+        let _closing = closing.lock();
+        if count.load(Ordering::Relaxed) <= limit {
+            return Ok(());
+        }
+        count.store(0, Ordering::Relaxed);
+        self.all().iter().try_for_each(|stream| stream.close_files())
+    }
+
     /// Whether a stream waits for a file descriptor.
     #[must_use]
     pub fn lacks_descriptor(&self) -> bool {

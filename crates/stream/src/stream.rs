@@ -14,6 +14,7 @@ use crate::chunk::{ChunkBuilder, Header};
 use crate::error::ReadError;
 use crate::files::{Files, Name};
 use crate::index::{EVERY_BYTES, Place};
+use crate::open_files::OpenedFiles;
 use crate::reader::ReaderFile;
 use crate::record::Record;
 use crate::repair::Repairs;
@@ -67,6 +68,7 @@ pub struct Stream {
     pub(crate) files: Files,
     /// What waits for the disk, of all streams of the node.
     pub(crate) unwritten_bytes: Arc<AtomicUsize>,
+    opened_files: Arc<OpenedFiles>,
     pub(crate) repairs: Arc<Repairs>,
     /// The chunks of a catch-up in progress. It is locked before `writer`.
     pub(crate) staged: Mutex<Option<Staged>>,
@@ -223,11 +225,18 @@ impl View {
 }
 
 impl Stream {
-    pub(crate) fn new(id: u64, files: Files, unwritten_bytes: Arc<AtomicUsize>, repairs: Arc<Repairs>) -> Self {
+    pub(crate) fn new(
+        id: u64,
+        files: Files,
+        unwritten_bytes: Arc<AtomicUsize>,
+        opened_files: Arc<OpenedFiles>,
+        repairs: Arc<Repairs>,
+    ) -> Self {
         Self {
             id,
             files,
             unwritten_bytes,
+            opened_files,
             repairs,
             staged: Mutex::default(),
             writer: Mutex::default(),
@@ -422,6 +431,9 @@ impl Stream {
                 (name, FIRST_CHUNK)
             }
         };
+        if writer.active.as_ref().is_some_and(|active| !active.is_unsynced) {
+            self.opened_files.count_segment();
+        }
         let filter = chunk.filter(settings.filter_bytes);
         let header = chunk.header(next_offset, timestamp_ms, &filter);
         let place = Place { first_offset: next_offset, timestamp_ms, position };

@@ -12,6 +12,7 @@ use storage::{FileSystem, StorageError};
 
 use crate::bad_blocks::REPLACEMENT_SUFFIX;
 use crate::files::{Files, Name, index_of, segment_of};
+use crate::open_files::OpenedFiles;
 use crate::repair::Repairs;
 use crate::stream::{Stream, SyncState};
 use crate::tracking::State;
@@ -34,6 +35,7 @@ pub struct Streams {
     /// See [`Streams::note_lost_start`].
     pub(crate) lost_starts: Mutex<Vec<(u64, Name)>>,
     unwritten_bytes: Arc<AtomicUsize>,
+    pub(crate) opened_files: Arc<OpenedFiles>,
     pub(crate) repairs: Arc<Repairs>,
 }
 
@@ -79,6 +81,7 @@ impl Streams {
             replayed_starts: Mutex::default(),
             lost_starts: Mutex::default(),
             unwritten_bytes: Arc::default(),
+            opened_files: Arc::default(),
             repairs: Arc::default(),
         })
     }
@@ -90,8 +93,8 @@ impl Streams {
             return found;
         }
         let new = || {
-            let new =
-                Stream::new(stream, self.files(stream), Arc::clone(&self.unwritten_bytes), Arc::clone(&self.repairs));
+            let (unwritten_bytes, opened_files) = (Arc::clone(&self.unwritten_bytes), Arc::clone(&self.opened_files));
+            let new = Stream::new(stream, self.files(stream), unwritten_bytes, opened_files, Arc::clone(&self.repairs));
             new.writer.lock().replayed_starts = self.replayed_starts.lock().remove(&stream).unwrap_or_default();
             *new.start.lock() = self.starts.lock().remove(&stream);
             Arc::new(new)

@@ -186,6 +186,26 @@ fn publishers_go_on_when_the_log_can_make_a_file_again() {
 }
 
 #[test]
+fn the_log_changes_to_its_spare_file_without_a_free_descriptor() {
+    let node = Node::start_with("message_log.file_size = 1MiB\n");
+    let mut c = Wire::open(&node);
+    c.call(queue_declare("q").with(|m| m.durable = true));
+    c.call(confirm::Select::default());
+    publish_numbers(&mut c, "q", 100);
+    c.all_confirmed(1..=100);
+    let files = || fs::read_dir(node.data_dir().join("log")).expect("the log exists").flatten();
+    let is_spare = |file: fs::DirEntry| {
+        let name = file.file_name().to_string_lossy().into_owned();
+        name.strip_prefix("free-").is_some_and(|number| number.parse::<u64>().is_ok())
+    };
+    eventually("the log has a spare file", || files().any(is_spare));
+    node.without_descriptors(|| {
+        publish_numbers(&mut c, "q", 50);
+        is_confirmed(&mut c, 150);
+    });
+}
+
+#[test]
 fn clients_cannot_take_the_descriptors_that_the_log_needs() {
     const LIMIT: usize = 120;
     let config = Setup::config("message_log.file_size = 1MiB\n");
@@ -203,11 +223,11 @@ fn clients_cannot_take_the_descriptors_that_the_log_needs() {
 }
 
 #[test]
-fn streams_close_their_files_when_descriptors_run_out() {
+fn streams_close_their_files_when_descriptors_run_out_and_at_a_restart() {
     const LIMIT: u64 = 120;
     // Each segment has two files. A stream begins a segment for each message.
     for (streams, messages) in [(1, LIMIT), (LIMIT / 2 + 20, 3)] {
-        let node = Node::start_as(Setup { open_files: Some(LIMIT), ..Setup::config("") });
+        let mut node = Node::start_as(Setup { open_files: Some(LIMIT), ..Setup::config("") });
         let mut c = Wire::open(&node);
         for name in (0..streams).map(|number| format!("s{number}")) {
             let arguments = table([
@@ -222,6 +242,11 @@ fn streams_close_their_files_when_descriptors_run_out() {
             c.publish_with(publish("amq.fanout", ""), BasicProperties::default(), "x".repeat(2000));
             is_confirmed(&mut c, number);
         }
+        node.restart();
+        let expected = format!("s{}\t{messages}", streams - 1);
+        eventually("the stream has its messages", || {
+            node.ctl_ok(&["list_queues", "name", "messages"]).contains(&expected)
+        });
     }
 }
 

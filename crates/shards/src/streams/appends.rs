@@ -20,6 +20,9 @@ use crate::streams::convert;
 /// The streams of a shard are idle after this long without a message. Only a stream with a lower rate can meet append batching.
 const IDLE_AFTER_MS: u64 = 10_000;
 
+/// The replay at startup keeps the stream files within one part in this many of the open file limit. The start needs the others.
+const REPLAY_DESCRIPTOR_DIVISOR: u64 = 4;
+
 /// The open chunks of one entry.
 #[derive(Default)]
 pub(crate) struct StreamAppends {
@@ -91,11 +94,15 @@ impl StreamAppends {
     /// # Errors
     /// As [`StreamAppends::add`].
     pub(crate) fn finish(&mut self, now_ms: u64) -> io::Result<bool> {
+        self.finish_each(now_ms, || Ok(()))
+    }
+
+    fn finish_each(&mut self, now_ms: u64, after_chunk: impl Fn() -> io::Result<()>) -> io::Result<bool> {
         let (mut has_new_segment, mut appended) = (false, Ok(()));
         for (_, stream, chunk) in self.chunks.drain(..) {
             self.last_ms = Some(now_ms);
             // The other streams get their chunks also after an error. Their later offsets would otherwise differ between the replicas.
-            appended = appended.and(stream.append(chunk, now_ms.cast_signed()));
+            appended = appended.and(stream.append(chunk, now_ms.cast_signed())).and_then(|()| after_chunk());
             has_new_segment |= stream.take_new_segment();
         }
         appended.map(|()| has_new_segment)
@@ -148,6 +155,7 @@ pub(crate) fn replay(
         return Ok(());
     }
     let (log, group, mut appends) = (store.log(), shard_group(shard_id), StreamAppends::default());
+    let max_files = platform::file_and_process_limits().0.unwrap_or(u64::MAX) / REPLAY_DESCRIPTOR_DIVISOR;
     let applied = log.status(group).map_or(Index(0), |status| status.compacted.0).max(Index(applied));
     for_each_entry(log, group, applied, Index(last), |stored| {
         let is_intact = stored.lost.is_none() && stored.tag == PROPOSED_TAG;
@@ -161,9 +169,11 @@ pub(crate) fn replay(
                     let message =
                         message.resolve(std::slice::from_ref(&stored.payload)).expect("checked when it was decoded");
                     appends.add(store.streams(), *queue, &message, decoded.now_ms)?;
+                    store.streams().close_files_beyond(max_files)?;
                 }
             }
-            appends.finish(decoded.now_ms).map(drop)
+            // One entry can append to thousands of streams.
+            appends.finish_each(decoded.now_ms, || store.streams().close_files_beyond(max_files)).map(drop)
         };
         append().map_err(StorageError::io("write", store.dir()))
     })
