@@ -623,3 +623,45 @@ fn a_stream_whose_declaration_was_lost_with_the_whole_log_is_recreated() {
         assert_eq!(listed, "stream\t1\n");
     }
 }
+
+#[test]
+fn an_interrupted_start_with_accept_damage_does_not_hide_a_missing_log_file() {
+    const MESSAGES: u64 = 180;
+    let arguments = table([("x-queue-type", warrenmq_tests::methods::text("stream"))]);
+    let mut node = Node::start_with("message_log.file_size = 1MiB\n");
+    let mut client = Wire::open(&node);
+    client.call(queue_declare("s").with(|m| (m.durable, m.arguments) = (true, arguments)));
+    client.call(confirm::Select::default());
+    for number in 1..=MESSAGES {
+        client.publish("", "s", "x".repeat(10_000)).all_confirmed(number..=number);
+    }
+    node.kill();
+    let logs = fs::read_dir(node.data_dir().join("log")).expect("the log exists").flatten().map(|it| it.path());
+    let newest = logs.filter(|path| path.extension().is_some_and(|it| it == "log")).max().expect("a log file");
+    fs::remove_file(newest).expect("the file exists");
+    let plain = node.setup().clone();
+    let mut accepting = plain.clone();
+    accepting.arguments.push("--accept-damage".into());
+    // The start fails after it has opened the log.
+    let (segments, moved) = (node.data_dir().join("segments"), node.directory().join("segments"));
+    fs::rename(&segments, &moved).and_then(|()| fs::write(&segments, "")).expect("the directory is writable");
+    node.restart_as(accepting.clone()).expect_err("the segments are no directory");
+    fs::remove_file(&segments).and_then(|()| fs::rename(&moved, &segments)).expect("the directory is writable");
+    node.restart_as(plain.clone()).expect_err("the corruption is not accepted yet");
+    for setup in [accepting, plain] {
+        node.restart_as(setup).expect("it starts");
+        assert_eq!(node.ctl_ok(&["list_queues", "-s", "name", "messages"]), format!("s\t{MESSAGES}\n"));
+    }
+}
+
+#[test]
+fn a_deleted_streams_directory_is_created_again() {
+    let arguments = table([("x-queue-type", warrenmq_tests::methods::text("stream"))]);
+    let node = Node::start();
+    fs::remove_dir(node.data_dir().join("streams")).expect("the directory is empty");
+    let mut client = Wire::open(&node);
+    client.call(queue_declare("s").with(|m| (m.durable, m.arguments) = (true, arguments)));
+    client.call(confirm::Select::default());
+    client.publish("", "s", "kept").all_confirmed(1..=1);
+    assert_eq!(node.ctl_ok(&["export_stream", "s"]).lines().count(), 1);
+}

@@ -17,6 +17,8 @@ use crate::{
 };
 
 const NAME: &str = "accepted-damage";
+/// An empty file. It exists from a change of the log that hides its corruption until the acceptance is stored.
+pub(super) const PENDING_NAME: &str = "accepting-damage";
 const MAGIC: [u8; 8] = *b"WRNMQACC";
 const FORMAT: u32 = 1;
 const HEADER_BYTES: usize = 16;
@@ -39,7 +41,7 @@ pub(super) fn load(fs: &dyn FileSystem, dir: &Path) -> Result<Accepted, StorageE
     Ok(accepted.unwrap_or_default())
 }
 
-/// Makes the list durable.
+/// Makes the list durable, and removes the [marker](PENDING_NAME).
 pub(super) fn store(fs: &dyn FileSystem, dir: &Path, accepted: &Accepted) -> Result<(), StorageError> {
     let mut bytes = vec![0; HEADER_BYTES];
     set(&mut bytes, 0, MAGIC);
@@ -59,9 +61,27 @@ pub(super) fn store(fs: &dyn FileSystem, dir: &Path, accepted: &Accepted) -> Res
         file.write_at(&[std::io::IoSlice::new(&bytes)], 0)?;
         file.sync()?;
         fs.rename(&aside, &path)?;
-        fs.sync_dir(dir)
+        fs.sync_dir(dir)?;
+        match fs.remove(&dir.join(PENDING_NAME)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            removed => removed.and_then(|()| fs.sync_dir(dir)),
+        }
     });
     written.map_err(StorageError::io("write", path))
+}
+
+/// Creates the [marker](PENDING_NAME) durably.
+pub(super) fn mark_pending(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
+    let path = dir.join(PENDING_NAME);
+    match fs.create(&path) {
+        Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(StorageError::io("create", path)(error)),
+        _ => fs.sync_dir(dir).map_err(StorageError::io("sync", dir)),
+    }
+}
+
+/// Whether the [marker](PENDING_NAME) exists.
+pub(super) fn is_pending(fs: &dyn FileSystem, dir: &Path) -> Result<bool, StorageError> {
+    Ok(fs.list(dir).map_err(StorageError::io("list", dir))?.iter().any(|file| file.name == PENDING_NAME))
 }
 
 fn decode(bytes: &[u8]) -> Option<Accepted> {

@@ -44,27 +44,48 @@ impl RecordedEnd {
     }
 
     /// Overwrites the record in place, which needs no free space on most file systems.
-    fn store(self, fs: &dyn FileSystem, dir: &Path, identity: &Identity, sync: bool) -> io::Result<()> {
+    fn store(self, fs: &dyn FileSystem, dir: &Path, identity: &Identity, is_first: bool) -> io::Result<()> {
         let path = dir.join(NAME);
         let file = match fs.open(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => fs.create(&path)?,
             file => file?,
         };
         file.write_at(&[IoSlice::new(&self.encode(identity))], 0)?;
-        if sync { file.sync().and_then(|()| fs.sync_dir(dir)) } else { Ok(()) }
+        // The kernel can otherwise keep the record in memory for 30 seconds or more.
+        file.sync()?;
+        if is_first { fs.sync_dir(dir) } else { Ok(()) }
     }
 }
 
 impl Log {
-    /// Records the end of the log, unless `recorded` has it already and `sync` is not set. After a failure, the older record stays.
-    pub(super) fn record_end(&self, recorded: &mut Option<RecordedEnd>, sync: bool) {
+    /// Records the end of the log, unless `recorded` has it already. After a failure, the older record stays.
+    pub(super) fn record_end(&self, recorded: &mut Option<RecordedEnd>) {
         let newest = self.shared.state.read().files.last_key_value().map(|(&file, listed)| (file, listed.end));
         let Some(end) = newest.map(|(file, offset)| RecordedEnd { file, offset }) else { return };
-        if sync || *recorded != Some(end) {
-            match end.store(&*self.shared.fs, &self.shared.dir, &self.shared.identity, sync) {
+        if *recorded != Some(end) {
+            match end.store(&*self.shared.fs, &self.shared.dir, &self.shared.identity, recorded.is_none()) {
                 Ok(()) => *recorded = Some(end),
                 Err(error) => tracing::debug!(%error, "cannot record the end of the write-ahead log"),
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::SimFs;
+
+    #[test]
+    fn the_latest_record_survives_a_power_failure() {
+        let (dir, identity) = (Path::new("log"), Identity { node: [1; 16], cluster: [0; 16] });
+        for seed in 0..20 {
+            let fs = SimFs::new(seed);
+            let [first, second] = [4096, 8192].map(|offset| RecordedEnd { file: FileNumber(1), offset });
+            first.store(&fs, dir, &identity, true).unwrap();
+            second.store(&fs, dir, &identity, false).unwrap();
+            fs.lose_power();
+            assert_eq!(RecordedEnd::load(&fs, dir, &identity), Some(second), "seed {seed}");
         }
     }
 }

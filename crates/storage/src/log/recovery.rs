@@ -94,6 +94,7 @@ pub(super) fn open(
     let mut recovery = Recovery::new(&*fs, dir, &pool, identity, &options)?;
     recovery.read_all()?;
     recovery.check_newest_file()?;
+    recovery.check_pending_acceptance()?;
     let end = recovery.finish()?;
     let Recovery { state, recovered, accepted, read_errors, .. } = recovery;
     if let Some(torn) = &recovered.torn {
@@ -161,6 +162,7 @@ impl Log {
         let mut recovery = Recovery { is_read_only: true, ..Recovery::new(&*fs, dir, &pool, identity, &options)? };
         recovery.read_all()?;
         recovery.check_newest_file()?;
+        recovery.check_pending_acceptance()?;
         let Recovery { state, recovered, read_errors, end, .. } = recovery;
         let shared = Arc::new(shared(fs, dir, options, identity, state, pool, read_errors));
         Ok((Log { shared }, end.is_none() || !recovered.damage.is_empty()))
@@ -296,6 +298,25 @@ impl<'a> Recovery<'a> {
         self.damage(file, 0, "the newest log file is missing".into())
     }
 
+    /// An earlier opening has continued the log after its corruption, and its owner has not completed the start. The log can look intact.
+    fn check_pending_acceptance(&mut self) -> Result<(), StorageError> {
+        if !self.recovered.damage.is_empty() || !accepted::is_pending(self.fs, self.dir)? {
+            return Ok(());
+        }
+        let file = self.dir.join(accepted::PENDING_NAME);
+        let lost = "log entries are missing, and the start that accepted this has not completed".to_owned();
+        if !self.options.accept_damage {
+            return Err(StorageError::damaged(file, 0, lost));
+        }
+        self.recovered.damage.push(Damage { file, offset: 0, lost });
+        Ok(())
+    }
+
+    /// Precedes a change after which a later opening may not find the newly accepted corruption again.
+    fn mark_pending_acceptance(&self) -> Result<(), StorageError> {
+        if self.recovered.damage.is_empty() { Ok(()) } else { accepted::mark_pending(self.fs, self.dir) }
+    }
+
     fn open_file(&self, number: FileNumber) -> Result<TolerantReader, StorageError> {
         let path = log_path(self.dir, number);
         // Accepted bad blocks must not delay every start.
@@ -342,6 +363,7 @@ impl<'a> Recovery<'a> {
                     self.ends_in_damage |= is_newest;
                     let Some(header) = self.guess_header(number, &file, successor)? else {
                         if !self.is_read_only {
+                            self.mark_pending_acceptance()?;
                             self.set_aside(number)?;
                         }
                         aside.push(number);
@@ -575,6 +597,9 @@ impl<'a> Recovery<'a> {
     /// it, or in a new file if there is none or damage was accepted.
     fn finish(&mut self) -> Result<End, StorageError> {
         self.fs.sync_dir(self.dir).map_err(StorageError::io("sync", self.dir))?;
+        if self.ends_in_damage {
+            self.mark_pending_acceptance()?;
+        }
         let session = self.session.saturating_add(1);
         let next_frame = self.next_frame;
         let mut left = self.end.take();

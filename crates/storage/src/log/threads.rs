@@ -60,7 +60,7 @@ impl LogThreads {
                 tracing::error!("internal error: a write-ahead log thread panicked");
             }
         }
-        self.log.record_end(&mut None, true);
+        self.log.record_end(&mut None);
     }
 }
 
@@ -88,7 +88,7 @@ impl Log {
             }
             loop {
                 if Instant::now() >= record_at {
-                    self.record_end(&mut recorded, false);
+                    self.record_end(&mut recorded);
                     record_at = Instant::now() + RECORD_END_INTERVAL;
                 }
                 let (mut wanted, is_full) = (self.shared.maintenance.lock(), self.shared.pool.is_full());
