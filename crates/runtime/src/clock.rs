@@ -71,6 +71,12 @@ pub fn set_ceiling(time_ms: u64) {
     with_offsets(|offsets| offsets.ceiling_ms.store(time_ms, Ordering::Release));
 }
 
+/// Keeps [`now_ms`] at this time or later, so that it stands still after a lower offset instead of stepping back. Call it before
+/// [`set_offsets`].
+pub fn set_floor(time_ms: u64) {
+    with_offsets(|offsets| offsets.floor_ms.store(time_ms, Ordering::Relaxed));
+}
+
 /// Sets whether this node's system clock alone decides the cluster time. [`latest_ms`] then follows a forward step at once.
 pub fn set_sole_voter(is_sole_voter: bool) {
     with_offsets(|offsets| offsets.is_sole_voter.store(is_sole_voter, Ordering::Relaxed));
@@ -88,6 +94,8 @@ pub(crate) struct Offsets {
     latest_ms: AtomicU64,
     /// A cluster time; see [`set_ceiling`].
     ceiling_ms: AtomicU64,
+    /// A cluster time; see [`set_floor`].
+    floor_ms: AtomicU64,
     is_sole_voter: AtomicBool,
 }
 
@@ -97,12 +105,14 @@ impl Offsets {
             now_ms: AtomicU64::new(0),
             latest_ms: AtomicU64::new(0),
             ceiling_ms: AtomicU64::new(u64::MAX),
+            floor_ms: AtomicU64::new(0),
             is_sole_voter: AtomicBool::new(false),
         }
     }
 
     fn set(&self, now_ms: u64, latest_ms: u64) {
-        self.now_ms.store(now_ms.max(1), Ordering::Relaxed);
+        // A reader that sees a lower offset also sees the floor.
+        self.now_ms.store(now_ms.max(1), Ordering::Release);
         // A reader that sees a lower upper bound also sees the step that justifies it.
         self.latest_ms.store(latest_ms, Ordering::Release);
     }
@@ -111,13 +121,15 @@ impl Offsets {
         // A reader that sees a raised ceiling also sees the offset that was corrected before.
         let ceiling = self.ceiling_ms.load(Ordering::Acquire);
         let latest = self.latest_ms.load(Ordering::Acquire);
-        let mut now = self.now_ms.load(Ordering::Relaxed);
+        let mut now = self.now_ms.load(Ordering::Acquire);
         if now == 0 {
             let initial = system_ms().saturating_sub(monotonic_ms).max(1);
             now =
                 self.now_ms.compare_exchange(0, initial, Ordering::Relaxed, Ordering::Relaxed).err().unwrap_or(initial);
         }
-        (monotonic_ms.saturating_add(now).min(ceiling), monotonic_ms.saturating_add(latest.max(now)))
+        let floor = self.floor_ms.load(Ordering::Relaxed);
+        let (now, latest) = (monotonic_ms.saturating_add(now), monotonic_ms.saturating_add(latest.max(now)));
+        (now.max(floor).min(ceiling), latest.max(floor))
     }
 }
 
@@ -164,6 +176,14 @@ mod tests {
         assert_eq!(offsets.bounds_ms(30, || 9000), (31, 31));
         offsets.set(7000, 8000);
         assert_eq!(offsets.bounds_ms(40, || 9000), (7040, 8040));
+    }
+
+    #[test]
+    fn the_time_stands_still_after_a_lower_offset() {
+        let offsets = Offsets::new();
+        offsets.floor_ms.store(7100, Ordering::Relaxed);
+        offsets.set(6984, 6984);
+        assert_eq!([100, 116, 120].map(|ms| offsets.bounds_ms(ms, || 0)), [(7100, 7100), (7100, 7100), (7104, 7104)]);
     }
 
     #[test]

@@ -105,6 +105,7 @@ impl Driver {
                 leaderless = groups.table().shard_ids().collect();
             }
             if groups.tick(MAX_TIMER_SLEEP).await {
+                self.time.continue_slew();
                 membership.poll_restart_guard();
                 groups.update_term_starts();
                 let is_cut_off = self.is_cut_off();

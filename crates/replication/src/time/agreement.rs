@@ -13,6 +13,11 @@ const STEP_DELAY_MS: u64 = 10_000;
 const START_DELAY_MS: u64 = 3000;
 /// A cluster time that is ahead loses one millisecond in this interval. That is twice the largest drift that NTP corrects.
 const SLEW_INTERVAL_MS: u64 = 1000;
+/// A node that is ahead of the other members too loses one millisecond in this interval. Linux slews the monotonic clock together with the
+/// system clock, by up to a tenth.
+const FAST_SLEW_INTERVAL_MS: u64 = 8;
+/// The largest single correction. The cluster time stands still for that long, which delays the short timers of shards.
+const MAX_SLEW_MS: u64 = 16;
 /// A smaller lead is rounding or scheduling noise, and is not corrected.
 const SLEW_THRESHOLD_MS: u64 = 20;
 /// The fewest voters that outvote one wrong clock.
@@ -75,6 +80,13 @@ impl Samples {
         self.voters / 2 + 1
     }
 
+    /// Whether a member's cluster time is more than `margin_ms` behind this one, and no majority of the voters shares this one.
+    fn outvotes(&self, offset: u64, margin_ms: u64) -> bool {
+        let is_behind = |other: &Bounds| offset.saturating_sub(other.latest) > margin_ms;
+        let supporters = self.confirmed_by_voters.iter().filter(|other| !is_behind(other)).count();
+        self.confirmed.iter().any(is_behind) && supporters + usize::from(self.is_voter) < self.quorum()
+    }
+
     /// The bounds of all known clocks. They replace those of a majority during a rolling upgrade.
     fn legacy_bounds(&self) -> Option<Bounds> {
         let widen = |all: Bounds, clock: &Bounds| Bounds {
@@ -131,6 +143,7 @@ pub(crate) struct TimeAgreement {
     resumed: Option<u64>,
     /// The monotonic time of the last backward correction.
     slewed_at_ms: u64,
+    is_slewing_fast: bool,
     status: ClockStatus,
 }
 
@@ -164,9 +177,12 @@ impl TimeAgreement {
     /// That member has started without hearing this node. Its timestamps would expire early here.
     pub(crate) fn is_superseded(&self, samples: &Samples) -> bool {
         let Some(time) = self.time.filter(|_| self.status.lead_ms > MAX_LEADER_SKEW_MS) else { return false };
-        let is_behind = |other: &Bounds| time.earliest.saturating_sub(other.latest) > MAX_LEADER_SKEW_MS;
-        let supporters = samples.confirmed_by_voters.iter().filter(|other| !is_behind(other)).count();
-        samples.confirmed.iter().any(is_behind) && supporters + usize::from(samples.is_voter) < samples.quorum()
+        samples.outvotes(time.earliest, MAX_LEADER_SKEW_MS)
+    }
+
+    /// Whether the time is being slowed down to that of the other members, which needs frequent updates.
+    pub(crate) fn is_slewing_fast(&self) -> bool {
+        self.is_slewing_fast
     }
 
     /// Does not count an interval of the monotonic clock. If it has really passed, the time follows another member, or else the system
@@ -189,6 +205,7 @@ impl TimeAgreement {
     pub(crate) fn update(&mut self, monotonic_ms: u64, samples: &Samples) {
         let majority = Bounds::of_quorum(&samples.clocks, samples.quorum());
         self.note_own_step(monotonic_ms, samples.own);
+        self.is_slewing_fast = false;
         if !self.is_confirmed {
             self.confirm(samples, majority);
         }
@@ -265,9 +282,13 @@ impl TimeAgreement {
             return offset;
         }
         let is_ahead = offset.saturating_sub(bounds.latest) > SLEW_THRESHOLD_MS;
-        if is_ahead && monotonic_ms >= self.slewed_at_ms + SLEW_INTERVAL_MS {
-            self.slewed_at_ms = monotonic_ms;
-            return offset - 1;
+        self.is_slewing_fast = is_ahead && samples.outvotes(offset, SLEW_THRESHOLD_MS);
+        let (interval_ms, max_ms) =
+            if self.is_slewing_fast { (FAST_SLEW_INTERVAL_MS, MAX_SLEW_MS) } else { (SLEW_INTERVAL_MS, 1) };
+        let elapsed_ms = monotonic_ms.saturating_sub(self.slewed_at_ms);
+        if is_ahead && elapsed_ms >= interval_ms {
+            self.slewed_at_ms = monotonic_ms - elapsed_ms % interval_ms;
+            return offset - max_ms.min(elapsed_ms / interval_ms);
         }
         offset.max(target)
     }
@@ -498,6 +519,27 @@ mod tests {
             let clocks = [TRUE, TRUE + pause_ms, TRUE + pause_ms];
             paused.update(1, &with_voters(&clocks, &[AHEAD + pause_ms; 2]));
             assert_eq!(paused.time(), Some(Bounds::exact(AHEAD + pause_ms)));
+        }
+    }
+
+    #[test]
+    fn a_node_whose_monotonic_clock_is_slewed_stays_with_the_others() {
+        for running in [2, 3] {
+            let mut agreement = started(&samples(3, &[TRUE; 3]));
+            for monotonic_ms in (100..600_000).step_by(100) {
+                // The monotonic clock gains a tenth, so the offsets of the correct clocks fall.
+                let correct = TRUE - monotonic_ms / 10;
+                let others = exact(&[correct, correct][..running - 1]);
+                let samples = Samples {
+                    confirmed: others.clone(),
+                    confirmed_by_voters: others,
+                    is_voter: true,
+                    ..samples(3, &[BEHIND, correct, correct][..running])
+                };
+                agreement.update(monotonic_ms, &samples);
+                let time = agreement.time().expect("the node has started").earliest;
+                assert!(time.abs_diff(correct) < 100, "{} ms at {monotonic_ms}", time.abs_diff(correct));
+            }
         }
     }
 

@@ -241,6 +241,14 @@ impl ClusterTime {
         }
     }
 
+    /// Continues a fast correction of the cluster time. Call it at every tick.
+    pub(crate) fn continue_slew(&self) {
+        let is_slewing = self.state.lock().agreement.is_slewing_fast();
+        if is_slewing {
+            self.update_time();
+        }
+    }
+
     /// Sets the cluster time from the current samples, and tells the consensus core which nodes should not lead.
     pub(crate) fn update_time(&self) {
         let configuration = match self.peers.has_links() {
@@ -278,6 +286,7 @@ impl ClusterTime {
             legacy_members,
         };
         let (before, was_stepping) = (state.agreement.status(), state.agreement.pending_step_ms().is_some());
+        clock::set_floor(if state.agreement.time().is_some() { clock::now_ms() } else { 0 });
         state.agreement.update(monotonic_ms, &samples);
         if state.agreement.is_superseded(&samples) {
             let _ = self.superseded.set(());
