@@ -7,11 +7,13 @@ use std::time::{Duration, Instant};
 
 use amq_protocol::protocol::confirm;
 use rustix::process::Signal;
+use stream_protocol::request::Call;
 use tempfile::TempDir;
 use warrenmq_tests::clock::FakeClock;
 use warrenmq_tests::cluster::{Cluster, free_address};
 use warrenmq_tests::methods::{queue_declare, table, text};
 use warrenmq_tests::mqtt::{self, Connect, Publish, number_property};
+use warrenmq_tests::stream::{StreamClient, WITH_STREAMS};
 use warrenmq_tests::{Node, Setup, Starting, Wire, With, eventually};
 
 use crate::{catch_up_and_repair, clocks};
@@ -283,6 +285,39 @@ fn an_mqtt_client_with_a_session_on_both_sides_of_a_handover_subscribes_again() 
         client.subscribed(filter, 1).disconnect();
         assert!(Connect::persistent(id).to(&a).session_present, "{id}");
     }
+}
+
+#[test]
+fn a_handover_renews_mqtt_sessions_and_keeps_the_publishing_ids_of_its_publishers() {
+    let (_directory, [mut a, mut b, mut c]) = joined_nodes(true);
+    let mut setup = c.setup().clone();
+    setup.config = setup.config.map(|config| config + WITH_STREAMS);
+    c.restart_as(setup).expect("the node starts");
+    let publish = |node: &Node, id| {
+        let mut client = StreamClient::open(node);
+        client.create("s");
+        client.publisher(1, "p", "s");
+        client.publish(1, &[(id, "message")]);
+    };
+    publish(&c, 500);
+    for id in ["renewed", "expired"] {
+        let connect = Connect { properties: number_property(17, 15), ..Connect::persistent(id) };
+        connect.to(&a).subscribed("commands", 1).disconnect();
+    }
+    [&mut a, &mut b, &mut c].into_iter().for_each(Node::kill);
+    fs::remove_dir_all(c.data_dir()).expect("the data directory exists");
+    let c = Node::start_as(c.setup().clone());
+    publish(&c, 1);
+    Connect::persistent("renewed").to(&c).subscribed("commands", 1).disconnect();
+    Connect::clean("publisher").to(&c).publish(&Publish::new("commands", "kept", 1));
+    let returning = [&a, &b].map(|node| Starting::begin(node.setup().clone()));
+    let [a, _b] = returning.map(|node| node.end().unwrap_or_else(|refusal| panic!("{}", refusal.reason())));
+    eventually("the handover is complete", || c.log().contains("handed over the definitions and messages"));
+    let last_id = StreamClient::open(&c).number(&Call::QueryPublisherSequence { reference: "p", stream: "s" });
+    eventually("the other session expires", || !a.ctl_ok(&["list_queues", "name"]).contains("expired"));
+    let mut client = Connect::persistent("renewed").to(&a);
+    assert_eq!((last_id, client.session_present), (1, true));
+    assert_eq!(client.receive().text(), "commands kept");
 }
 
 #[test]

@@ -1,10 +1,13 @@
 //! Finds the stream protocol consumers and publishers that a restore would affect.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use backup::protocol::RestorePlan;
+use backup::QueueEntry;
+use backup::protocol::{IfExists, RestorePlan};
 use queue::QueueId;
 use serde_json::Value;
+use topology::QueueRecord;
 
 use crate::{Admin, Row};
 
@@ -57,5 +60,20 @@ impl Admin {
             }
         }
         behind
+    }
+
+    /// For each stream of this cluster, the publishers of a merged backup whose ID is lower than the cluster's. They began on a
+    /// provisional node and continue from that ID, so the stream would confirm their next messages and drop them as duplicates.
+    pub(super) async fn merged_publishers_behind(&mut self, plan: &RestorePlan) -> Vec<(QueueEntry, Arc<QueueRecord>)> {
+        let mut streams = Vec::new();
+        let is_merge = plan.if_exists == IfExists::Merge;
+        for entry in plan.manifest.queues.iter().filter(|entry| is_merge && !entry.publishers.is_empty()) {
+            let Some(record) = self.target_of(plan, entry).filter(|record| record.id.is_stream()) else { continue };
+            let Ok(tracking) = self.tracking_of(&record).await else { continue };
+            let mut behind = QueueEntry { offsets: Vec::new(), ..entry.clone() };
+            behind.publishers.retain(|(reference, id)| tracking["writers"][reference].as_u64() > Some(*id));
+            streams.extend((!behind.publishers.is_empty()).then_some((behind, record)));
+        }
+        streams
     }
 }

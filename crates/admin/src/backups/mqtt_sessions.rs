@@ -2,12 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use amqp::ReplyCode;
 use backup::QueueKind;
 use backup::definitions::{MQTT_SESSIONS, items, reconcile};
 use backup::protocol::{IfExists, Report, RestorePlan};
 use inboxes::FeatureLevel;
 use metadata::Change;
-use metadata::mqtt::{MqttOp, client_of_queue, session_queues, shared_queue};
+use metadata::mqtt::{Fence, MqttOp, NEVER_EXPIRES, client_of_queue, session_queues, shared_queue};
+use runtime::clock;
 use serde_json::Value;
 
 use super::connected_clients::column;
@@ -18,6 +20,8 @@ use crate::Admin;
 type QueueName = [String; 2];
 /// A virtual host, a client ID, a queue name, and a binding key. The key of a shared subscription is empty.
 type Subscription = [String; 4];
+/// Seconds, by virtual host and client ID.
+type ExpiryIntervals = BTreeMap<[String; 2], u32>;
 
 const CONNECTED: &str = "whose MQTT client is connected and may lack access to its topics";
 const OFFLINE: &str = "whose MQTT client has other subscriptions now and may lack access to its topics";
@@ -41,6 +45,8 @@ pub(super) struct MqttPlan {
     connections: BTreeSet<u64>,
     /// The subscriptions in a merged backup. Their clients can have made them after they last used this cluster.
     merged: BTreeSet<Subscription>,
+    /// The expiry intervals of the sessions in a merged backup.
+    renewed: ExpiryIntervals,
 }
 
 fn fields<const N: usize>(item: &Value, names: [&str; N]) -> [String; N] {
@@ -78,6 +84,20 @@ fn subscriptions(definitions: &Value) -> BTreeSet<Subscription> {
         shared_filters(session).map(move |it| [vhost.clone(), client_id.clone(), shared_queue(it), String::new()])
     });
     own.chain(shared).collect()
+}
+
+/// The sessions in the definitions. Only those with shared subscriptions have an entry of their own, and the others consist of their queues.
+fn expiry_intervals(definitions: &Value) -> ExpiryIntervals {
+    let seconds = |value: Option<u64>| value.and_then(|it| u32::try_from(it).ok()).unwrap_or(NEVER_EXPIRES);
+    let of_queues = items(definitions, "queues").iter().filter_map(|queue| {
+        let [vhost, name] = fields(queue, ["vhost", "name"]);
+        let expiry_secs = queue["arguments"]["x-expires"].as_u64().map(|ms| ms.div_ceil(1000));
+        Some(([vhost, client_of_queue(&name)?.to_owned()], seconds(expiry_secs)))
+    });
+    let of_sessions = items(definitions, MQTT_SESSIONS).iter();
+    let of_sessions =
+        of_sessions.map(|it| (fields(it, ["vhost", "client_id"]), seconds(it["expiry_seconds"].as_u64())));
+    of_queues.chain(of_sessions).collect()
 }
 
 fn retain(definitions: &mut Value, section: &str, keep: impl FnMut(&Value) -> bool) {
@@ -132,6 +152,7 @@ impl Admin {
         let mut mqtt = self.survey_mqtt_sessions(plan, &queues);
         if plan.if_exists == IfExists::Merge {
             mqtt.merged = subscriptions(&plan.manifest.definitions);
+            mqtt.renewed = expiry_intervals(&plan.manifest.definitions);
         }
         for [vhost, queue] in partly_bound_queues(plan, existing) {
             // The client would resume the new session, and would not subscribe again.
@@ -173,6 +194,30 @@ impl Admin {
         mqtt.withheld =
             entries.filter_map(|it| Some((it.id, *withheld.get(&[it.vhost.clone(), it.name.clone()])?))).collect();
         mqtt
+    }
+
+    /// Restarts the expiry interval of the offline sessions that a merged backup has too. Their clients can have used the other cluster last.
+    pub(super) async fn renew_merged_sessions(&mut self, mqtt: &MqttPlan) -> anyhow::Result<()> {
+        if mqtt.renewed.is_empty() || !self.node.peers().all_support(FeatureLevel::INCOMPLETE_SESSIONS) {
+            return Ok(());
+        }
+        let renewal = |([vhost, client_id], expiry_secs): (&[String; 2], &u32)| {
+            let mut session =
+                self.node.vhost(vhost)?.mqtt().session(client_id).filter(|it| it.owner.is_none())?.clone();
+            let fence = Fence::OfflineSince(session.disconnected_at_ms);
+            session.disconnected_at_ms = session.disconnected_at_ms.max(clock::latest_ms());
+            session.expiry_secs = session.expiry_secs.max(*expiry_secs);
+            let change = |op: MqttOp| Change { vhost: vhost.as_str().into(), op: op.into() };
+            let restore = change(MqttOp::RestoreSession { client_id: client_id.as_str().into(), session });
+            fence.guard(client_id, &restore).map(change)
+        };
+        let changes = mqtt.renewed.iter().filter_map(renewal).collect();
+        // The fence fails if the client has connected meanwhile, which renews the session too.
+        let mut errors = self.link.changes(changes).await.into_iter().filter_map(Result::err);
+        match errors.find(|error| error.code != ReplyCode::ResourceLocked) {
+            Some(error) => Err(crate::AdminError::from(error).into()),
+            None => Ok(()),
+        }
     }
 
     /// Makes the clients whose merged subscriptions were left out subscribe again. The definitions must be imported.

@@ -123,6 +123,7 @@ impl Admin {
         let is_replaced =
             |stream: QueueId| incomplete.get(&stream.0).map_or(is_replace && live.is_repeated, |it| it.is_replace);
         let mut behind = self.publishers_behind_backup(&plan, is_replaced).await;
+        let lowered = self.merged_publishers_behind(&plan).await;
         // The restore can have waited for a backup or for a majority. The command sends nothing until it has the report.
         ensure!(!reader.is_readable()?, "the restore command has exited. Nothing has changed");
         if !plan.is_import {
@@ -167,6 +168,7 @@ impl Admin {
             }
         }
         report.accepted = targets.keys().copied().collect();
+        self.renew_merged_sessions(&mqtt).await.context(incomplete_restore)?;
         self.mark_incomplete_sessions(&mqtt, &mut report).await.context(incomplete_restore)?;
         self.close_late_mqtt_clients(&plan, mqtt, &mut report).await;
         let progress_of = |next: &dyn Fn(&QueueEntry) -> Option<u64>| {
@@ -197,7 +199,10 @@ impl Admin {
         let received = on_thread(move || receive(&node, reader, &source, max_bytes, &sender))?;
         let mut publisher = Publisher::new(&self.node, report.resume_from);
         let mut report = Report::default();
-        let mut published = publisher.publish_blocks(&claim, blocks, received).await;
+        let mut published = publisher.lower_publishing_ids(&claim, &lowered).await;
+        if published.is_ok() {
+            published = publisher.publish_blocks(&claim, blocks, received).await;
+        }
         if published.is_ok() {
             behind.append(&mut self.publishers_behind_backup(&plan, |_| false).await);
             published = publisher.publish_tracking(&claim, &entries, &behind, &mut report).await;
@@ -367,6 +372,18 @@ impl Publisher {
                 restored.offsets.clear();
             }
             self.publish(claim, target, batches::of_tracking(target, &restored)).await?;
+        }
+        Ok(())
+    }
+
+    /// Gives publishers the lower IDs of a merged backup. That can duplicate messages, but it drops none.
+    async fn lower_publishing_ids(
+        &mut self,
+        claim: &Claim,
+        streams: &[(QueueEntry, Arc<QueueRecord>)],
+    ) -> anyhow::Result<()> {
+        for (entry, target) in streams {
+            self.publish(claim, target, batches::of_tracking(target, entry)).await?;
         }
         Ok(())
     }
