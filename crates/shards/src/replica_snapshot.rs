@@ -215,7 +215,7 @@ pub fn restore_all(
     is_recovering: bool,
 ) -> Result<Vec<Option<Restored>>, StartError> {
     remove_temporary_files(&**store.fs(), store.dir());
-    std::thread::scope(|scope| {
+    let restored: Result<_, StartError> = std::thread::scope(|scope| {
         let restore = |shard_id: ShardId| {
             scope.spawn(move || {
                 let was_never_stored = shard_id.0 >= initial && !has_stored_state(store, shard_id);
@@ -233,7 +233,10 @@ pub fn restore_all(
         let shards: Vec<_> = ShardId::all(count).map(restore).collect();
         let restored = shards.into_iter().map(|it| it.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
         restored.collect()
-    })
+    });
+    let restored = restored?;
+    store.streams().sync_closed_files().map_err(StorageError::io("sync", store.dir().join("streams")))?;
+    Ok(restored)
 }
 
 /// Recovers a replica, and retains the files that it needs. The whole log of a sole replica is committed.

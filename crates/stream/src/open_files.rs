@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::stream::Stream;
+use crate::stream::{Stream, SyncState};
 use crate::streams::Streams;
 
 /// A stream with more unsynced files is synced early. A segment has two files, so only small segments reach this limit.
@@ -32,18 +32,29 @@ impl OpenedFiles {
 }
 
 impl Streams {
-    /// Syncs and closes the files of all streams if appends may keep more than `limit` open. It is cheap otherwise.
-    ///
-    /// # Errors
-    /// A sync has failed.
-    pub fn close_files_beyond(&self, limit: u64) -> io::Result<()> {
+    /// Closes the files of all streams if appends may keep more than `limit` open. It is cheap otherwise. It syncs nothing, because a
+    /// replay can open the same files again for each entry. [`Self::sync_closed_files`] must follow.
+    pub fn close_files_beyond(&self, limit: u64) {
         let OpenedFiles { count, closing } = &*self.opened_files;
         let _closing = closing.lock();
         if count.load(Ordering::Relaxed) <= limit {
-            return Ok(());
+            return;
         }
         count.store(0, Ordering::Relaxed);
-        self.all().iter().try_for_each(|stream| stream.close_files())
+        for stream in self.all() {
+            let (_syncing, mut writer) = (stream.syncing.lock(), stream.writer.lock());
+            writer.active = None;
+            let unsynced = std::mem::take(&mut writer.unsynced);
+            writer.closed_unsynced.extend(unsynced.into_iter().map(|(name, _)| name));
+        }
+    }
+
+    /// Syncs the files that [`Self::close_files_beyond`] has closed, so that no later sync needs a free descriptor.
+    ///
+    /// # Errors
+    /// A file cannot be opened or synced.
+    pub fn sync_closed_files(&self) -> io::Result<()> {
+        self.all().iter().try_for_each(|stream| stream.sync_closed(&mut stream.syncing.lock()))
     }
 
     /// Whether a stream waits for a file descriptor.
@@ -82,6 +93,22 @@ impl Streams {
 }
 
 impl Stream {
+    /// Opens and syncs the files that were closed without a sync, one at a time.
+    pub(crate) fn sync_closed(&self, state: &mut SyncState) -> io::Result<()> {
+        let names = self.writer.lock().closed_unsynced.clone();
+        for &name in &names {
+            for path in [self.files.segment(name), self.files.index(name)] {
+                match self.files.fs.open(&path) {
+                    // The stream was deleted.
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                    file => state.sync_files(&[(name, file?)])?,
+                }
+            }
+            self.writer.lock().closed_unsynced.remove(&name);
+        }
+        Ok(())
+    }
+
     fn close_files(&self) -> io::Result<()> {
         let mut state = self.syncing.lock();
         let unsynced = {
@@ -90,5 +117,32 @@ impl Stream {
             std::mem::take(&mut writer.unsynced)
         };
         state.sync_files(&unsynced)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+    use std::sync::Arc;
+
+    use bytes::Bytes;
+    use storage::SimFs;
+
+    use super::*;
+    use crate::ChunkBuilder;
+
+    #[test]
+    fn a_replay_syncs_each_closed_file_once() {
+        let fs = SimFs::new(1);
+        let streams = Streams::open(Arc::new(fs.clone()), Path::new("data/streams")).expect("the disk works");
+        let before = fs.syncs();
+        for id in (1..=5).cycle().take(100) {
+            let mut chunk = ChunkBuilder::default();
+            chunk.message(&[&Bytes::from_static(b"message")], b"");
+            streams.of(id).append(chunk, 0).expect("the disk works");
+            streams.close_files_beyond(1);
+        }
+        streams.sync_closed_files().expect("the disk works");
+        assert_eq!(fs.syncs() - before, 2 * 5, "a segment and an index per stream");
     }
 }

@@ -1,6 +1,6 @@
 //! One stream on this node: what is appended to it, and what is known of it.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io::{self, IoSlice};
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Weak};
@@ -121,6 +121,8 @@ pub(crate) struct Writer {
     pub(crate) indexed_at: u64,
     /// Written since the last sync. Each segment is followed by its index.
     pub(crate) unsynced: Vec<(Name, Arc<dyn File>)>,
+    /// The segments that the replay at startup has written and closed, and that are not synced yet.
+    pub(crate) closed_unsynced: BTreeSet<Name>,
     /// What the disk did not take yet, the oldest first.
     pub(crate) unwritten: VecDeque<Unwritten>,
     /// The last attempt to write the chunks in `unwritten` found no free file descriptor.
@@ -479,6 +481,7 @@ impl Stream {
     /// The disk. What it has is unknown then.
     pub(crate) fn sync(&self) -> io::Result<()> {
         let mut state = self.syncing.lock();
+        self.sync_closed(&mut state)?;
         let mut unsynced = self.writer.lock().take_unsynced();
         unsynced.extend(self.staged.lock().iter_mut().flat_map(|staged| staged.writer.take_unsynced()));
         state.sync_files(&unsynced)?;

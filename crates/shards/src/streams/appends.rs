@@ -94,15 +94,16 @@ impl StreamAppends {
     /// # Errors
     /// As [`StreamAppends::add`].
     pub(crate) fn finish(&mut self, now_ms: u64) -> io::Result<bool> {
-        self.finish_each(now_ms, || Ok(()))
+        self.finish_each(now_ms, || ())
     }
 
-    fn finish_each(&mut self, now_ms: u64, after_chunk: impl Fn() -> io::Result<()>) -> io::Result<bool> {
+    fn finish_each(&mut self, now_ms: u64, after_chunk: impl Fn()) -> io::Result<bool> {
         let (mut has_new_segment, mut appended) = (false, Ok(()));
         for (_, stream, chunk) in self.chunks.drain(..) {
             self.last_ms = Some(now_ms);
             // The other streams get their chunks also after an error. Their later offsets would otherwise differ between the replicas.
-            appended = appended.and(stream.append(chunk, now_ms.cast_signed())).and_then(|()| after_chunk());
+            appended = appended.and(stream.append(chunk, now_ms.cast_signed()));
+            after_chunk();
             has_new_segment |= stream.take_new_segment();
         }
         appended.map(|()| has_new_segment)
@@ -169,7 +170,7 @@ pub(crate) fn replay(
                     let message =
                         message.resolve(std::slice::from_ref(&stored.payload)).expect("checked when it was decoded");
                     appends.add(store.streams(), *queue, &message, decoded.now_ms)?;
-                    store.streams().close_files_beyond(max_files)?;
+                    store.streams().close_files_beyond(max_files);
                 }
             }
             // One entry can append to thousands of streams.
