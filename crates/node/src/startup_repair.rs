@@ -208,6 +208,7 @@ fn make_room_for_catch_up(settings: &Settings) -> std::io::Result<()> {
 ///
 /// # Errors
 /// The node has had a log, and all of it is missing. It would otherwise start a new log under its old member ID.
+/// With `--accept-damage`, that loss is recorded instead.
 pub(crate) fn is_log_replicated(settings: &Settings) -> Result<bool, StorageError> {
     let dir = &settings.data_dir;
     let Some((identity, snapshots, _lock)) = open_existing(dir) else { return Ok(false) };
@@ -219,8 +220,11 @@ pub(crate) fn is_log_replicated(settings: &Settings) -> Result<bool, StorageErro
     };
     let has_had_log = QuorumCheck::has_met_peers(identity.node, &snapshots)
         || peers.is_none() && replication::stored_formation::is_founded(&snapshots);
-    if is_missing && has_had_log && !settings.accept_damage {
-        return Err(StorageError::damaged(log, 0, "all write-ahead log files are missing"));
+    if is_missing && has_had_log {
+        if !settings.accept_damage {
+            return Err(StorageError::damaged(log, 0, "all write-ahead log files are missing"));
+        }
+        storage::Log::begin_accepting_loss(&DiskFs, &log)?;
     }
     Ok(peers.is_some())
 }

@@ -625,7 +625,16 @@ fn a_stream_whose_declaration_was_lost_with_the_whole_log_is_recreated() {
 }
 
 #[test]
-fn an_interrupted_start_with_accept_damage_does_not_hide_a_missing_log_file() {
+fn an_interrupted_start_with_accept_damage_does_not_hide_missing_log_files() {
+    interrupt_acceptance(|log| {
+        let files = fs::read_dir(log).expect("the log exists").flatten().map(|file| file.path());
+        let newest = files.filter(|path| path.extension().is_some_and(|it| it == "log")).max().expect("a log file");
+        fs::remove_file(newest).expect("the file exists");
+    });
+    interrupt_acceptance(|log| fs::remove_dir_all(log).expect("the log exists"));
+}
+
+fn interrupt_acceptance(damage_log: impl Fn(&Path)) {
     const MESSAGES: u64 = 180;
     let arguments = table([("x-queue-type", warrenmq_tests::methods::text("stream"))]);
     let mut node = Node::start_with("message_log.file_size = 1MiB\n");
@@ -636,9 +645,7 @@ fn an_interrupted_start_with_accept_damage_does_not_hide_a_missing_log_file() {
         client.publish("", "s", "x".repeat(10_000)).all_confirmed(number..=number);
     }
     node.kill();
-    let logs = fs::read_dir(node.data_dir().join("log")).expect("the log exists").flatten().map(|it| it.path());
-    let newest = logs.filter(|path| path.extension().is_some_and(|it| it == "log")).max().expect("a log file");
-    fs::remove_file(newest).expect("the file exists");
+    damage_log(&node.data_dir().join("log"));
     let plain = node.setup().clone();
     let mut accepting = plain.clone();
     accepting.arguments.push("--accept-damage".into());
@@ -650,7 +657,10 @@ fn an_interrupted_start_with_accept_damage_does_not_hide_a_missing_log_file() {
     node.restart_as(plain.clone()).expect_err("the corruption is not accepted yet");
     for setup in [accepting, plain] {
         node.restart_as(setup).expect("it starts");
-        assert_eq!(node.ctl_ok(&["list_queues", "-s", "name", "messages"]), format!("s\t{MESSAGES}\n"));
+        // A stream whose declaration is lost is recreated in another virtual host.
+        let vhosts = node.ctl_ok(&["list_vhosts", "-s"]);
+        let listed = vhosts.lines().map(|vhost| node.ctl_ok(&["list_queues", "-s", "-p", vhost, "messages"]));
+        assert_eq!(listed.collect::<String>(), format!("{MESSAGES}\n"));
     }
 }
 

@@ -367,6 +367,16 @@ impl Log {
         recovery::open(fs, dir, identity, options, completion)
     }
 
+    /// Records that all files of a log are lost, before an opening creates an empty one. Openings then treat the log as corrupt until
+    /// [`Self::remember_accepted`].
+    ///
+    /// # Errors
+    /// The directory cannot be written.
+    pub fn begin_accepting_loss(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
+        fs.create_dir(dir).map_err(StorageError::io("create", dir))?;
+        accepted::mark_pending(fs, dir)
+    }
+
     /// Has later openings pass over the damage that this one has accepted. Before that they refuse it: who finds that somebody else has what is lost must not go
     /// on without.
     pub fn remember_accepted(&self) -> Result<(), StorageError> {
