@@ -13,7 +13,9 @@ use serde_json::{Value, json};
 use warrenmq_tests::cluster::{Cluster, free_address};
 use warrenmq_tests::disk::SmallDisk;
 use warrenmq_tests::http::{Http, WITH_API};
-use warrenmq_tests::methods::{ack, consume, queue_bind, queue_declare, queue_purge, reject, table, text};
+use warrenmq_tests::methods::{
+    ack, consume, queue_bind, queue_declare, queue_delete, queue_purge, reject, table, text,
+};
 use warrenmq_tests::node::binary;
 use warrenmq_tests::power::{Failure, environment, shim, skipped};
 use warrenmq_tests::{Node, Setup, Starting, Wire, With, eventually, eventually_within};
@@ -92,15 +94,45 @@ pub(crate) fn await_placement(node: &Node, nodes: &str, factor: usize) -> Vec<Va
     all
 }
 
-/// Declares the queues `q0`, `q1` and so on, one per shard in a new cluster, and publishes `body` to each.
+/// Declares the queues `q0`, `q1` and so on with the locator `balanced`.
 #[track_caller]
-pub(crate) fn publish_to_all(node: &Node, queues: usize, body: &str) {
-    let mut client = Wire::open(node);
+fn declare_balanced(client: &mut Wire, queues: usize) -> Vec<String> {
     let names: Vec<String> = (0..queues).map(|number| format!("q{number}")).collect();
     for queue in &names {
         let arguments = table([("x-queue-leader-locator", text("balanced"))]);
         client.call(queue_declare(queue).with(|m| (m.durable, m.arguments) = (true, arguments)));
     }
+    names
+}
+
+/// Declares one queue on each shard. A new queue avoids a shard whose leader is changing, so that can take several attempts.
+#[track_caller]
+fn declare_on_every_shard(node: &Node) {
+    let mut client = Wire::open(node);
+    let await_total = |total: usize| {
+        let mut counts = Vec::new();
+        eventually("the shards report their queues", || {
+            counts = shards(node).iter().map(|shard| shard["queues"].as_u64().unwrap_or(0)).collect();
+            counts.iter().sum::<u64>() == total as u64
+        });
+        counts
+    };
+    eventually("each shard has one queue", || {
+        let names = declare_balanced(&mut client, QUEUES);
+        let is_even = !await_total(QUEUES).contains(&0);
+        if !is_even {
+            names.iter().for_each(|queue| _ = client.call(queue_delete(queue)));
+            await_total(0);
+        }
+        is_even
+    });
+}
+
+/// Declares the queues `q0`, `q1` and so on, usually one per shard in a new cluster, and publishes `body` to each.
+#[track_caller]
+pub(crate) fn publish_to_all(node: &Node, queues: usize, body: &str) {
+    let mut client = Wire::open(node);
+    let names = declare_balanced(&mut client, queues);
     client.call(confirm::Select::default());
     names.iter().for_each(|queue| _ = client.publish("", queue, body));
     client.all_confirmed(1..=queues as u64);
@@ -1094,6 +1126,7 @@ fn moves_that_would_set_the_disk_alarm_of_their_receiver_wait_and_are_reported()
     let (node, small) = (cluster.node(0), cluster.node(3));
     await_placement(node, "abcd", 3);
     node.ctl_ok(&["shrink", "d"]);
+    declare_on_every_shard(node);
     // This message is larger than the disk of the node without replicas.
     publish_to_all(node, 1, &"x".repeat(15 << 20));
     node.ctl_ok(&["purge_queue", "q0"]);
@@ -1128,6 +1161,7 @@ fn a_disk_without_working_space_receives_small_shards() {
     let node = cluster.node(0);
     await_placement(node, "abcd", 3);
     node.ctl_ok(&["shrink", "d"]);
+    declare_on_every_shard(node);
     publish_to_all(node, QUEUES, "first");
     let is_filled = |shard: &Value| shard["bytes"].as_u64() > Some(0);
     eventually("the leaders announce the sizes", || shards(cluster.node(3)).iter().all(is_filled));
@@ -1139,6 +1173,7 @@ fn a_disk_without_working_space_receives_small_shards() {
 fn a_member_becomes_a_standby_only_when_its_shards_have_moved() {
     let mut cluster = start(4, FACTOR_3);
     await_placement(cluster.node(0), "abcd", 3);
+    declare_on_every_shard(cluster.node(0));
     publish_to_all(cluster.node(0), QUEUES, "first");
     let is_filled = |shard: &Value| shard["bytes"].as_u64() > Some(0);
     eventually("the sizes are announced", || (0..4).all(|node| shards(cluster.node(node)).iter().all(is_filled)));
