@@ -39,6 +39,8 @@ pub enum SimFault {
     Read,
     /// The read fails with EIO.
     BadRead,
+    /// Opening a file fails, because the process has no free descriptor.
+    Open,
 }
 
 type Inode = u64;
@@ -329,8 +331,11 @@ impl FileSystem for SimFs {
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
         let inode = {
-            let disk = self.disk.lock();
+            let mut disk = self.disk.lock();
             disk.has_power()?;
+            if disk.fails(SimFault::Open) {
+                return Err(rustix::io::Errno::MFILE.into());
+            }
             *disk.names.get(path).ok_or_else(|| missing(path))?
         };
         Ok(self.handle(inode))

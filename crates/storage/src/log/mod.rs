@@ -351,6 +351,7 @@ struct Shared {
     /// Set when there is something for maintenance to look at.
     maintenance: Mutex<bool>,
     wake_maintenance: Condvar,
+    end_recorder: Mutex<recorded_end::EndRecorder>,
     at_disk: AtDisk,
     activity: Activity,
 }

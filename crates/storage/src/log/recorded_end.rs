@@ -6,10 +6,16 @@
 use std::{
     io::{self, ErrorKind, IoSlice},
     path::Path,
+    sync::Arc,
 };
 
 use super::Log;
-use crate::{codec::Input, fs::FileSystem, identity::Identity, types::FileNumber};
+use crate::{
+    codec::Input,
+    fs::{File, FileSystem},
+    identity::Identity,
+    types::FileNumber,
+};
 
 const NAME: &str = "end";
 const MAGIC: [u8; 8] = *b"WRNMQEND";
@@ -42,48 +48,77 @@ impl RecordedEnd {
         let crc = crc32c::crc32c_append(crc32c::crc32c(&head), &fields);
         [&head[..], &crc.to_le_bytes(), &fields].concat()
     }
+}
 
+/// Writes the record.
+#[derive(Default)]
+pub(super) struct EndRecorder {
+    /// The latest record that is on disk.
+    recorded: Option<RecordedEnd>,
+    /// The record's file stays open, so that a process without a free descriptor can write it.
+    file: Option<Arc<dyn File>>,
+}
+
+impl EndRecorder {
     /// Overwrites the record in place, which needs no free space on most file systems.
-    fn store(self, fs: &dyn FileSystem, dir: &Path, identity: &Identity, is_first: bool) -> io::Result<()> {
+    fn store(&mut self, end: RecordedEnd, fs: &dyn FileSystem, dir: &Path, identity: &Identity) -> io::Result<()> {
+        // The file can have been deleted or replaced since the last record.
         let path = dir.join(NAME);
-        let file = match fs.open(&path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => fs.create(&path)?,
-            file => file?,
+        let opened = match fs.open(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => fs.create(&path),
+            opened => opened,
         };
-        file.write_at(&[IoSlice::new(&self.encode(identity))], 0)?;
+        let file = opened.or_else(|error| self.file.take().ok_or(error))?;
+        let file = self.file.insert(file);
+        file.write_at(&[IoSlice::new(&end.encode(identity))], 0)?;
         // The kernel can otherwise keep the record in memory for 30 seconds or more.
         file.sync()?;
-        if is_first { fs.sync_dir(dir) } else { Ok(()) }
+        if self.recorded.is_none() {
+            fs.sync_dir(dir)?;
+        }
+        self.recorded = Some(end);
+        Ok(())
     }
 }
 
 impl Log {
-    /// Records the end of the log, unless `recorded` has it already. After a failure, the older record stays.
-    pub(super) fn record_end(&self, recorded: &mut Option<RecordedEnd>) {
+    /// Records the end of the log, unless it is unchanged. After a failure, the older record stays.
+    pub(super) fn record_end(&self) {
+        let mut recorder = self.shared.end_recorder.lock();
         let newest = self.shared.state.read().files.last_key_value().map(|(&file, listed)| (file, listed.end));
         let Some(end) = newest.map(|(file, offset)| RecordedEnd { file, offset }) else { return };
-        if *recorded != Some(end) {
-            match end.store(&*self.shared.fs, &self.shared.dir, &self.shared.identity, recorded.is_none()) {
-                Ok(()) => *recorded = Some(end),
-                Err(error) => tracing::debug!(%error, "cannot record the end of the write-ahead log"),
-            }
+        if recorder.recorded != Some(end)
+            && let Err(error) = recorder.store(end, &*self.shared.fs, &self.shared.dir, &self.shared.identity)
+        {
+            tracing::debug!(%error, "cannot record the end of the write-ahead log");
         }
+    }
+
+    /// Records the end of a stopped log, also if an equal record has been deleted meanwhile, and closes the record's file.
+    pub(super) fn record_final_end(&self) {
+        self.shared.end_recorder.lock().recorded = None;
+        self.record_end();
+        self.shared.end_recorder.lock().file = None;
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::SimFs;
+    use crate::{SimFault, SimFs};
 
     #[test]
-    fn the_latest_record_survives_a_power_failure() {
+    fn the_latest_record_survives_a_power_failure_and_a_lack_of_descriptors() {
         let (dir, identity) = (Path::new("log"), Identity { node: [1; 16], cluster: [0; 16] });
         for seed in 0..20 {
             let fs = SimFs::new(seed);
             let [first, second] = [4096, 8192].map(|offset| RecordedEnd { file: FileNumber(1), offset });
-            first.store(&fs, dir, &identity, true).unwrap();
-            second.store(&fs, dir, &identity, false).unwrap();
+            let mut recorder = EndRecorder::default();
+            recorder.store(first, &fs, dir, &identity).unwrap();
+            if seed % 2 == 0 {
+                fs.fail_after(SimFault::Open, 0);
+            }
+            recorder.store(second, &fs, dir, &identity).unwrap();
             fs.lose_power();
             assert_eq!(RecordedEnd::load(&fs, dir, &identity), Some(second), "seed {seed}");
         }

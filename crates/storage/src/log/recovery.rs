@@ -139,6 +139,7 @@ fn shared(
         stopped: RwLock::new(None),
         maintenance: Mutex::new(true),
         wake_maintenance: Condvar::new(),
+        end_recorder: Mutex::default(),
         at_disk: AtDisk::new(),
         activity: Activity::default(),
     }

@@ -60,7 +60,7 @@ impl LogThreads {
                 tracing::error!("internal error: a write-ahead log thread panicked");
             }
         }
-        self.log.record_end(&mut None);
+        self.log.record_final_end();
     }
 }
 
@@ -80,7 +80,7 @@ impl Log {
     }
 
     fn run_maintenance(&self) {
-        let (mut recorded, mut record_at) = (None, Instant::now());
+        let mut record_at = Instant::now();
         loop {
             if let Err(error) = self.maintain() {
                 // The log itself goes on: its files are as they were, and the next occasion tries again.
@@ -88,7 +88,7 @@ impl Log {
             }
             loop {
                 if Instant::now() >= record_at {
-                    self.record_end(&mut recorded);
+                    self.record_end();
                     record_at = Instant::now() + RECORD_END_INTERVAL;
                 }
                 let (mut wanted, is_full) = (self.shared.maintenance.lock(), self.shared.pool.is_full());
