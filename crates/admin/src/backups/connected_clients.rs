@@ -18,6 +18,16 @@ pub(super) fn column<'a>(row: &'a Row, name: &str) -> &'a str {
     row.get(name).and_then(Value::as_str).unwrap_or_default()
 }
 
+/// The publishing IDs that a merge stores. Without `tracking`, the merged ID might raise the stream's, so all publishers get 0. That
+/// can duplicate messages, but it drops none.
+fn lowered_ids(merged: &[(String, u64)], tracking: Option<&Value>) -> Vec<(String, u64)> {
+    let lowered = |(reference, id): &(String, u64)| match tracking {
+        Some(tracking) => (tracking["writers"][reference].as_u64() > Some(*id)).then(|| (reference.clone(), *id)),
+        None => Some((reference.clone(), 0)),
+    };
+    merged.iter().filter_map(lowered).collect()
+}
+
 impl Admin {
     /// The number of stream protocol consumers, by the stream's ID in the backup. A shard counts only those of other protocols.
     pub(super) async fn count_stream_consumers(&mut self, plan: &RestorePlan) -> BTreeMap<u64, u64> {
@@ -69,11 +79,26 @@ impl Admin {
         let is_merge = plan.if_exists == IfExists::Merge;
         for entry in plan.manifest.queues.iter().filter(|entry| is_merge && !entry.publishers.is_empty()) {
             let Some(record) = self.target_of(plan, entry).filter(|record| record.id.is_stream()) else { continue };
-            let Ok(tracking) = self.tracking_of(&record).await else { continue };
-            let mut behind = QueueEntry { offsets: Vec::new(), ..entry.clone() };
-            behind.publishers.retain(|(reference, id)| tracking["writers"][reference].as_u64() > Some(*id));
+            let tracking = self.tracking_of(&record).await.ok();
+            let publishers = lowered_ids(&entry.publishers, tracking.as_ref());
+            let behind = QueueEntry { offsets: Vec::new(), publishers, ..entry.clone() };
             streams.extend((!behind.publishers.is_empty()).then_some((behind, record)));
         }
         streams
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_merge_leaves_no_publishing_id_above_the_merged_one_and_raises_none() {
+        let merged = ["ahead", "behind", "unknown"].map(|reference| (reference.to_owned(), 5));
+        let tracking = json!({"writers": {"ahead": 9, "behind": 2}});
+        assert_eq!(lowered_ids(&merged, Some(&tracking)), merged[..1]);
+        assert_eq!(lowered_ids(&merged, None), merged.map(|(reference, _)| (reference, 0)));
     }
 }
