@@ -58,6 +58,33 @@ pub struct LocalCopy {
     pub missing_queues: Option<Vec<(String, String)>>,
 }
 
+/// The size of the smallest majority that is left without a leader when its nodes restart. A single voter elects itself at once.
+const MIN_MAJORITY: usize = 2;
+
+impl LocalCopy {
+    /// The running nodes that can know of a membership change that this copy lacks. Every majority has a node with all committed entries.
+    /// A node that this copy has removed is in no healthy majority.
+    pub fn newer_nodes<'a>(&self, running: &'a [RunningNode]) -> Vec<&'a RunningNode> {
+        let is_newer = |node: &RunningNode| node.metadata_end.is_none_or(|end| end > self.metadata_end);
+        running.iter().filter(|node| node.has_data && !self.removed.contains(&node.id) && is_newer(node)).collect()
+    }
+
+    /// Whether this copy lists a member.
+    #[must_use]
+    pub fn has_member(&self, id: MemberId) -> bool {
+        self.members.iter().any(|member| member.id == id)
+    }
+
+    /// Whether the running nodes can belong to a majority of members or voters that this copy does not know.
+    #[must_use]
+    pub fn may_miss_majority(&self, running: &[RunningNode]) -> bool {
+        let newer = self.newer_nodes(running);
+        let voters = self.groups.first().map(|metadata| &metadata.configuration.voters[..]).unwrap_or_default();
+        newer.iter().any(|node| !self.has_member(node.id))
+            || newer.len() >= MIN_MAJORITY && newer.iter().any(|node| !voters.contains(&node.id))
+    }
+}
+
 /// A member of the cluster.
 #[derive(Debug)]
 pub struct Member {
@@ -286,7 +313,10 @@ pub async fn check_majority_is_lost(settings: &Settings) -> Result<(), StartErro
         }
     }
     // The members can have changed since this copy was written, so their leader is asked too.
-    if shows_majority(settings, &running) || replication::has_majority_without(own, me, &former_ids, addresses).await? {
+    if shows_majority(settings, &running)
+        || copy.is_some_and(|copy| copy.may_miss_majority(&running))
+        || replication::has_majority_without(own, me, &former_ids, addresses).await?
+    {
         let dir = &settings.data_dir;
         if let Err(error) = durable::dismiss(dir, &StartError::MajorityReturned.to_string()) {
             tracing::error!(%error, "cannot store the refusal of the recovery; keep this node stopped");

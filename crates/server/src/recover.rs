@@ -299,12 +299,8 @@ fn check(copy: &LocalCopy, running: &[RunningNode]) -> anyhow::Result<()> {
     if copy.groups.first().is_none_or(|metadata| metadata.configuration.is_empty()) {
         bail!("this node has never received the cluster's data. Recover another node, or restore a backup");
     }
-    let is_known = |node: &RunningNode| copy.members.iter().any(|member| member.id == node.id);
-    // A node that this copy has removed is in no healthy majority, so its member list proves nothing.
-    let witnesses = running.iter().filter(|node| node.has_data && !copy.removed.contains(&node.id));
-    // Only a newer log can contain a membership change that this copy lacks. Every majority has a node with all committed entries.
-    let witnesses = witnesses.filter(|node| node.metadata_end.is_none_or(|end| end > copy.metadata_end));
-    if let Some(newer) = witnesses.clone().find(|node| !is_known(node)) {
+    let witnesses = copy.newer_nodes(running);
+    if let Some(newer) = witnesses.iter().find(|node| !copy.has_member(node.id)) {
         bail!(
             "this copy is outdated: node {} has joined the cluster since, and is running. {OUTDATED_ADVICE}",
             newer.name.escape_debug()
@@ -338,6 +334,10 @@ fn check(copy: &LocalCopy, running: &[RunningNode]) -> anyhow::Result<()> {
         "this node and the running members are a majority of the metadata voters, so only some shards need a recovery. Start this \
          node, and run `rabbitmq-queues recover_shard` for each shard that `problems` lists. If corruption prevents the start, see \
          \"A last replica on a corrupt node\" in docs/scaling.md"
+    );
+    ensure!(
+        !copy.may_miss_majority(running),
+        "this copy is outdated: several running nodes have newer metadata, and the votes may have moved to them. {OUTDATED_ADVICE}"
     );
     Ok(())
 }
@@ -490,6 +490,27 @@ mod tests {
             assert_eq!([Some((2, 19)), Some((2, 20)), Some((1, 30))].map(is_refused), [false; 3]);
             assert_eq!([Some((2, 21)), Some((3, 10)), None].map(is_refused), [true; 3]);
         }
+    }
+
+    #[test]
+    fn the_votes_can_have_moved_to_running_nodes_with_newer_metadata() {
+        let ids = [1, 2, 3, 4, 5, 6, 7].map(|raw| MemberId::from_raw(raw).expect("it is not zero"));
+        let configuration = Configuration::of_voters(ids[..5].iter().copied());
+        let copy = LocalCopy {
+            cluster: [0; 16],
+            me: ids[0],
+            members: ids.iter().map(|&id| Member { id, name: id.to_string(), address: String::new() }).collect(),
+            removed: Vec::new(),
+            metadata_end: (2, 20),
+            groups: vec![GroupCopy { configuration, last_index: 20, last_write_ms: None }],
+            missing_queues: None,
+        };
+        let is_refused = |running: &[MemberId], metadata_end| {
+            let node = |&id| RunningNode { id, name: "t".into(), has_data: true, unlisted: Vec::new(), metadata_end };
+            check(&copy, &running.iter().map(node).collect::<Vec<_>>()).is_err()
+        };
+        assert!(is_refused(&ids[4..], None) && is_refused(&ids[4..6], Some((3, 30))));
+        assert!(!is_refused(&ids[4..], Some((2, 20))) && !is_refused(&ids[5..6], Some((3, 30))));
     }
 
     #[test]

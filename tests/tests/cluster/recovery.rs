@@ -320,6 +320,19 @@ fn a_recovered_node_does_not_start_beside_a_member_that_has_had_a_majority_since
 }
 
 #[test]
+fn a_recovered_node_does_not_start_beside_a_member_that_has_joined_since() {
+    let mut cluster = continue_beside_pending_recovery();
+    crate::scaling::join(&mut cluster, "d", "", 1);
+    let mut setup = cluster.setup(0).clone();
+    // The node list leads to node d, which this copy does not know.
+    let peers = setup.arguments.iter().position(|it| it == "--peers").expect("the node has a list") + 1;
+    let list = setup.arguments[peers].to_string_lossy().replace(cluster.address(1), cluster.address(3));
+    setup.arguments[peers] = list.into();
+    (1..3).for_each(|number| cluster.kill(number));
+    assert_recovery_does_not_start(setup);
+}
+
+#[test]
 fn a_recovered_node_does_not_start_beside_members_that_reject_its_secret() {
     let cluster = continue_beside_pending_recovery();
     let secret = tempfile::NamedTempFile::new().expect("a temporary file");
