@@ -62,6 +62,9 @@ fn ensure_down(unreachable: &[(MemberId, String)], is_reached: impl Fn(MemberId)
     ))
 }
 
+/// Nodes with their names.
+type NamedNodes = Vec<(MemberId, String)>;
+
 impl Admin {
     /// Makes the most advanced surviving replica the only voter of a shard, or creates the shard again without messages. Returns a
     /// report of what was lost.
@@ -83,7 +86,8 @@ impl Admin {
         let current =
             StoredPlacement::read(self.node.directory()).shards.remove(&shard_group(shard)).unwrap_or_default();
         let epoch = current.epoch + 1;
-        let survivor = self.most_advanced_replica(shard, &current).await.map_err(refused)?;
+        let (running, down) = self.running_and_down_nodes();
+        let survivor = self.most_advanced_replica(shard, &current, running, &down).await.map_err(refused)?;
         let loss = self.describe_loss(shard, survivor.as_ref());
         if !accepts_loss || epoch > MAX_EPOCH {
             return Err(refused(format!(
@@ -93,10 +97,10 @@ impl Admin {
         let founder = survivor.map_or(self.node.peers().me(), |(member, _)| member);
         let record = self.audit("shard.recover", "", &shard.to_string()).with("founder", self.name_of(founder));
         self.invalidate_restore_progress(shard).await?;
-        let recovery = Recovery { epoch, founder };
-        self.change_placement(request_recovery(shard, Some(recovery))).await?;
+        let recovery = Recovery { epoch, founder, down: down.into_iter().map(|(member, _)| member).collect() };
+        self.change_placement(request_recovery(shard, Some(recovery.clone()))).await?;
         let deadline = Instant::now() + LEADER_TIMEOUT;
-        if let Some(reason) = self.await_rejection(shard, recovery, deadline).await {
+        if let Some(reason) = self.await_rejection(shard, &recovery, deadline).await {
             record.discard();
             return Err(refused(reason));
         }
@@ -133,7 +137,7 @@ impl Admin {
     }
 
     /// Waits until the metadata leader has handled a stored request. Returns the reason if the request had no effect.
-    async fn await_rejection(&self, shard: ShardId, recovery: Recovery, deadline: Instant) -> Option<String> {
+    async fn await_rejection(&self, shard: ShardId, recovery: &Recovery, deadline: Instant) -> Option<String> {
         let group = shard_group(shard);
         while Instant::now() < deadline {
             let stored = StoredPlacement::read(self.node.directory());
@@ -151,23 +155,29 @@ impl Admin {
         None
     }
 
+    /// The other members that are running, and the members and removed nodes that are not. A removed node can have the only replica.
+    fn running_and_down_nodes(&self) -> (NamedNodes, NamedNodes) {
+        let (peers, mut running, mut down) = (self.node.peers(), Vec::new(), Vec::new());
+        for node in self.node.membership().nodes().into_iter().filter(|node| node.member != peers.me()) {
+            if node.is_running { &mut running } else { &mut down }.push((node.member, node.name));
+        }
+        let (mut removed, connected) = (peers.leaving(), peers.connected());
+        removed.retain(|node| *node != peers.me() && !connected.contains(node));
+        down.extend(removed.into_iter().map(|node| (node, self.name_of(node))));
+        (running, down)
+    }
+
     /// Asks all running nodes. Fails if one of them does not respond, because it may have the best replica, or if the shard
     /// can still have a leader.
     async fn most_advanced_replica(
         &mut self,
         shard: ShardId,
         record: &ShardRecord,
+        mut running: NamedNodes,
+        down: &[(MemberId, String)],
     ) -> Result<Option<(MemberId, ReplicaEnd)>, String> {
         let me = self.node.peers().me();
-        let others = self.node.membership().nodes().into_iter().filter(|node| node.member != me);
-        let (running, unreachable): (Vec<_>, Vec<_>) = others.partition(|node| node.is_running);
-        let mut unreachable: Vec<_> = unreachable.into_iter().map(|node| (node.member, node.name)).collect();
-        // A removed node can have the only replica.
-        let (mut removed, connected) = (self.node.peers().leaving(), self.node.peers().connected());
-        removed.retain(|node| *node != me && !connected.contains(node));
-        unreachable.extend(removed.into_iter().map(|node| (node, self.name_of(node))));
-        ensure_down(&unreachable, |member| self.node.peers().is_reached_by_peer(member))?;
-        let mut running: Vec<_> = running.into_iter().map(|node| (node.member, node.name)).collect();
+        ensure_down(down, |member| self.node.peers().is_reached_by_peer(member))?;
         let leaving = self.leaving_replicas(shard);
         running.extend(leaving.iter().map(|member| (*member, self.name_of(*member))));
         let request = Request::Replica(ReplicaQuery { shard });
@@ -189,7 +199,7 @@ impl Admin {
         }
         let links: Vec<&Value> =
             responses.iter().filter_map(|(_, it)| it["standby_links"].as_array()).flatten().collect();
-        ensure_down(&unreachable, |member| links.iter().any(|link| link.as_u64() == Some(member.raw())))?;
+        ensure_down(down, |member| links.iter().any(|link| link.as_u64() == Some(member.raw())))?;
         responses.push((me, self.own_replica_end(shard)));
         // A node with a frozen disk still answers heartbeats, and its disk can resume at any time.
         let frozen_refusal = self.blocking_frozen_disks([shard_group(shard)]).map(|disks| {

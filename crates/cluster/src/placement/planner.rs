@@ -37,12 +37,14 @@ pub struct ShardReport {
 }
 
 /// An operator's request to give a shard a new founder.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovery {
     /// The request is valid only if this is the shard's next epoch. Of two concurrent requests, the second has no effect.
     pub epoch: u64,
     /// The node that becomes the only voter.
     pub founder: MemberId,
+    /// The nodes whose replicas the command could not compare with the founder's. An earlier release names none.
+    pub down: Vec<MemberId>,
 }
 
 impl Recovery {
@@ -52,7 +54,8 @@ impl Recovery {
         // A node remembers a failed leader for a while.
         let is_led = report.epoch == Some(record.epoch) && report.configuration.quorum(|it| connected.contains(&it));
         let is_other_founder = |node: &MemberId| *node != self.founder && connected.contains(node);
-        is_led || record.epoch > 0 && record.founders.iter().any(is_other_founder)
+        let has_returned = self.down.iter().any(|node| connected.contains(node));
+        is_led || has_returned || record.epoch > 0 && record.founders.iter().any(is_other_founder)
     }
 }
 

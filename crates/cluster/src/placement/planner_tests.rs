@@ -521,7 +521,7 @@ fn only_the_first_of_two_recoveries_takes_effect() {
     let mut model = Model::new(5, 3, 5);
     model.converge();
     for founder in [4, 5].map(member) {
-        model.recoveries.insert(GroupId(1), Recovery { epoch: 1, founder });
+        model.recoveries.insert(GroupId(1), Recovery { epoch: 1, founder, down: Vec::new() });
         model.step(false);
         assert_eq!(
             (model.rules.shards[&GroupId(1)].epoch, &model.rules.shards[&GroupId(1)].replicas[..]),
@@ -538,12 +538,15 @@ fn a_recovery_is_obsolete_while_another_node_can_confirm_messages() {
     let configuration = Configuration::of_voters(nodes(&[1, 2, 3]));
     let (led, unled) =
         (ShardReport { epoch: Some(0), configuration, ..ShardReport::default() }, ShardReport::default());
-    let (first, record) = (Recovery { epoch: 1, founder: member(3) }, ShardRecord::default());
+    let (first, record) = (Recovery { epoch: 1, founder: member(3), down: Vec::new() }, ShardRecord::default());
     assert!(first.is_obsolete(&record, &led, &nodes(&[2, 3])));
     assert!(!first.is_obsolete(&record, &led, &nodes(&[3, 4])), "the report of the leader is outdated");
     assert!(!first.is_obsolete(&record, &unled, &nodes(&[1, 2, 3])), "restored replicas can fail to elect a leader");
+    let late = Recovery { down: nodes(&[1, 2]), ..first };
+    assert!(late.is_obsolete(&record, &unled, &nodes(&[1, 4, 5])), "a replica has returned, and has no leader yet");
+    assert!(!late.is_obsolete(&record, &unled, &nodes(&[3, 4, 5])));
 
-    let second = Recovery { epoch: 2, founder: member(4) };
+    let second = Recovery { epoch: 2, founder: member(4), down: Vec::new() };
     let record = ShardRecord { epoch: 1, founders: nodes(&[3]), ..record };
     assert!(second.is_obsolete(&record, &unled, &nodes(&[3, 4])));
     assert!(!second.is_obsolete(&record, &unled, &nodes(&[4])), "the first founder has failed");
@@ -553,7 +556,7 @@ fn a_recovery_is_obsolete_while_another_node_can_confirm_messages() {
 fn a_recovery_does_not_wait_for_a_shard_with_unknown_members() {
     let mut model = Model::new(5, 3, 5);
     model.reports.insert(GroupId(2), ShardReport::default());
-    model.recoveries.insert(GroupId(1), Recovery { epoch: 1, founder: member(4) });
+    model.recoveries.insert(GroupId(1), Recovery { epoch: 1, founder: member(4), down: Vec::new() });
     model.step(false);
     assert_eq!(model.rules.shards[&GroupId(1)].founders, [member(4)]);
     model.converge();
@@ -570,7 +573,11 @@ fn the_second_copy_of_a_recovered_shard_does_not_wait_for_space_or_other_moves()
     let mut model = Model::new(4, 3, 5);
     model.converge();
     model.room = model.members.iter().map(|node| (*node, 0)).collect();
-    model.recoveries = model.reports.keys().map(|group| (*group, Recovery { epoch: 1, founder: member(4) })).collect();
+    model.recoveries = model
+        .reports
+        .keys()
+        .map(|group| (*group, Recovery { epoch: 1, founder: member(4), down: Vec::new() }))
+        .collect();
     model.step(false);
     model.step(false);
     assert_eq!(model.rules.shards.values().filter(|record| record.incoming().is_some()).count(), 12);
@@ -582,7 +589,7 @@ fn the_second_copy_of_a_recovered_shard_prefers_a_node_with_space() {
     model.converge();
     model.down = [member(3)].into();
     model.room.insert(member(1), 0);
-    model.recoveries.insert(GroupId(1), Recovery { epoch: 1, founder: member(4) });
+    model.recoveries.insert(GroupId(1), Recovery { epoch: 1, founder: member(4), down: Vec::new() });
     model.step(true);
     model.step(false);
     assert_eq!(model.rules.shards[&GroupId(1)].incoming(), Some(member(2)));

@@ -86,7 +86,7 @@ impl StoredPlacement {
             }
             RECOVERY => {
                 let founder = MemberId::from_raw(value["founder"].as_u64()?)?;
-                self.recoveries.insert(group()?, Recovery { epoch: epoch()?, founder });
+                self.recoveries.insert(group()?, Recovery { epoch: epoch()?, founder, down: members(&value["down"]) });
             }
             PLAN => self.plan = value.clone(),
             REPLAN => self.is_replan_requested = true,
@@ -182,7 +182,8 @@ pub fn request_replan(is_requested: bool) -> AdminOp {
 
 /// The change that makes or withdraws a request to recover a shard.
 pub fn request_recovery(shard: ShardId, recovery: Option<Recovery>) -> AdminOp {
-    change(format!("{RECOVERY}-{shard}"), recovery.map(|it| json!({"epoch": it.epoch, "founder": it.founder.raw()})))
+    let encode = |it: Recovery| json!({"epoch": it.epoch, "founder": it.founder.raw(), "down": raw(&it.down)});
+    change(format!("{RECOVERY}-{shard}"), recovery.map(encode))
 }
 
 #[cfg(test)]
@@ -202,14 +203,18 @@ mod tests {
         let [one, two] = [0xab, 2].map(|raw| MemberId::from_raw(raw).unwrap());
         let record =
             ShardRecord { epoch: 1, founders: vec![one], replicas: vec![one], next: vec![two, one], target: vec![two] };
-        let recovery = Recovery { epoch: 2, founder: two };
+        let recovery = Recovery { epoch: 2, founder: two, down: vec![one] };
         let changes = [
             (
                 set_record(ShardId(20), &record),
                 "shard-20",
                 json!({"epoch": 1, "founders": [171], "replicas": [171], "next": [2, 171], "target": [2]}),
             ),
-            (request_recovery(ShardId(0), Some(recovery)), "recover-0", json!({"epoch": 2, "founder": 2})),
+            (
+                request_recovery(ShardId(0), Some(recovery.clone())),
+                "recover-0",
+                json!({"epoch": 2, "founder": 2, "down": [171]}),
+            ),
             (NodeFlag::Standby.set(one, true), "standby-ab", json!(true)),
             (NodeFlag::Shrunk.set(two, true), "shrunk-2", json!(true)),
             (enable_default_factor(), "partial_by_default", json!(true)),
@@ -223,6 +228,8 @@ mod tests {
         assert!(stored.add("shard-256", &json!({"epoch": 0})).is_none(), "there are at most 256 shards");
         assert_eq!((stored.shard_count(), &stored.shards[&GroupId(21)]), (21, &record));
         assert_eq!(stored.recoveries[&GroupId(1)], recovery);
+        stored.add("recover-0", &json!({"epoch": 2, "founder": 2})).expect("an earlier release writes this form");
+        assert_eq!(stored.recoveries[&GroupId(1)], Recovery { down: Vec::new(), ..recovery });
         assert_eq!((stored.standbys, stored.shrunk, stored.is_partial_by_default), ([one].into(), [two].into(), true));
     }
 }

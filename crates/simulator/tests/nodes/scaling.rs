@@ -202,7 +202,10 @@ fn a_former_majority_gives_up_its_history_after_a_recovery() {
         scenario.until(RECOVERY_MS, "the survivor does not start", |it| {
             it.world.process(survivor).is_some_and(Process::is_ready)
         });
-        scenario.world.change_placement(observer, request_recovery(shard, Some(Recovery { epoch: 1, founder })));
+        scenario.world.change_placement(
+            observer,
+            request_recovery(shard, Some(Recovery { epoch: 1, founder, down: Vec::new() })),
+        );
         scenario.until(RECOVERY_MS, "the founder does not lead", |it| it.world.led_epoch(survivor, shard) == Some(1));
         scenario.fill(observer, queue, 50);
 
@@ -294,7 +297,9 @@ fn the_newest_log_wins_after_a_long_wait_for_the_metadata() {
 fn a_recovery_is_dropped_if_its_founder_is_not_a_member() {
     let (mut scenario, queue, shard, observer) = Scenario::with_partial_replication(0);
     let founder = cluster::MemberId::from_raw(1).expect("not zero");
-    scenario.world.change_placement(observer, request_recovery(shard, Some(Recovery { epoch: 1, founder })));
+    scenario
+        .world
+        .change_placement(observer, request_recovery(shard, Some(Recovery { epoch: 1, founder, down: Vec::new() })));
     scenario.pass(STABLE_MS);
     let observer_epoch = scenario.world.process(observer).map(|it| it.node.membership().epoch(shard));
     assert_eq!(observer_epoch, Some(0));
@@ -307,7 +312,9 @@ fn a_late_recovery_is_dropped_if_the_shard_has_a_majority_again() {
     scenario.fill(observer, queue, 50);
     // The command found no replica, and chose its own node.
     let founder = scenario.world.member(observer).expect("it is running");
-    scenario.world.change_placement(observer, request_recovery(shard, Some(Recovery { epoch: 1, founder })));
+    scenario
+        .world
+        .change_placement(observer, request_recovery(shard, Some(Recovery { epoch: 1, founder, down: Vec::new() })));
     scenario.pass(STABLE_MS);
     let observer_epoch = scenario.world.process(observer).map(|it| it.node.membership().epoch(shard));
     assert_eq!(observer_epoch, Some(0));
