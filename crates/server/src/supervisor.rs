@@ -57,6 +57,12 @@ pub(crate) enum Refused {
     Because(String),
 }
 
+impl Refused {
+    fn disconnected() -> Self {
+        Self::Because("the client has disconnected".to_owned())
+    }
+}
+
 impl From<anyhow::Error> for Refused {
     fn from(error: anyhow::Error) -> Self {
         Self::Because(format!("{error:#}"))
@@ -506,11 +512,19 @@ impl Supervisor {
     }
 
     /// Locks the state for a command that can delete data. The node counts as running between two brokers of a repair or a restart.
-    async fn lock_unless_starting(&self) -> Result<MutexGuard<'_, State>, Refused> {
+    /// A command that waits for another one ends when its client has `disconnected`.
+    async fn lock_unless_starting(
+        &self,
+        disconnected: impl Future<Output = ()>,
+    ) -> Result<MutexGuard<'_, State>, Refused> {
         if self.phase().is_early() {
             return Err(Refused::Running);
         }
-        let mut state = self.state.lock().await;
+        let mut state = tokio::select! {
+            biased;
+            () = disconnected => return Err(Refused::disconnected()),
+            state = self.state.lock() => state,
+        };
         if self.restarting.try_write().is_err() {
             return Err(Refused::Running);
         }
@@ -526,7 +540,8 @@ impl Supervisor {
     /// # Errors
     /// The broker is running, a handover is pending, a majority of the cluster is unavailable, or the data cannot be deleted.
     pub(crate) async fn reset(&self, disconnected: impl Future<Output = ()>) -> Result<Option<String>, Refused> {
-        let mut state = self.lock_unless_starting().await?;
+        let mut disconnected = std::pin::pin!(disconnected);
+        let mut state = self.lock_unless_starting(&mut disconnected).await?;
         let State::Stopped(stored) = &mut *state else { return Err(Refused::Running) };
         self.check_no_pending_handover()?;
         if self.has_pending_recovery()? {
@@ -559,8 +574,12 @@ impl Supervisor {
     ///
     /// # Errors
     /// The broker is running, a handover is pending, or the data cannot be moved or deleted.
-    pub(crate) async fn force_reset(&self, delete_data: bool) -> Result<Option<String>, Refused> {
-        let mut state = self.lock_unless_starting().await?;
+    pub(crate) async fn force_reset(
+        &self,
+        delete_data: bool,
+        disconnected: impl Future<Output = ()>,
+    ) -> Result<Option<String>, Refused> {
+        let mut state = self.lock_unless_starting(disconnected).await?;
         let State::Stopped(stored) = &*state else { return Err(Refused::Running) };
         self.check_no_pending_handover()?;
         let notice = if delete_data || stored.is_complete && stored.check_disposable().is_ok() {

@@ -515,6 +515,25 @@ fn a_reset_that_has_timed_out_does_not_remove_the_node_later() {
 }
 
 #[test]
+fn a_force_reset_that_has_timed_out_behind_another_command_deletes_nothing() {
+    let mut cluster = Cluster::start();
+    cluster.is_whole();
+    cluster.node(0).ctl_ok(&["stop_app"]);
+    (1..3).for_each(|number| cluster.kill(number));
+    let (node, path) = (cluster.node(0), data_dir(&cluster, 0).join("identity"));
+    let identity = std::fs::read(&path).expect("the node has an identity");
+    std::thread::scope(|scope| {
+        scope.spawn(|| node.ctl_fails(&["reset", "--timeout", "8"]));
+        let is_blocked = || node.ctl(&["stop_app", "--timeout", "1"]).status.code() == Some(75);
+        eventually("the reset blocks other commands", is_blocked);
+        assert_eq!(node.ctl_fails(&["force_reset", "--force", "--timeout", "1"]).0, 75);
+    });
+    cluster.start_missing();
+    cluster.node(0).ctl_ok(&["start_app"]);
+    assert!(std::fs::read(&path).is_ok_and(|now| now == identity), "the node has its data");
+}
+
+#[test]
 fn a_reset_is_refused_while_a_handover_is_pending() {
     let cluster = Cluster::start();
     cluster.is_whole();

@@ -137,10 +137,10 @@ pub(super) async fn answer(
         "stop_app" => supervisor.stop().await.map(|_| Answer::Done).map_err(|error| failed(&error)),
         "start_app" => start_app(supervisor, disconnected).await,
         "reset" => Ok(with_notice(audited(audit("node.reset"), supervisor.reset(disconnected)).await?)),
-        "force_reset" => {
-            Ok(with_notice(audited(audit("node.force_reset"), supervisor.force_reset(request.has("force"))).await?))
-        }
-        "join_cluster" => Ok(match supervisor.join(request.argument(0)?).await? {
+        "force_reset" => Ok(with_notice(
+            audited(audit("node.force_reset"), supervisor.force_reset(request.has("force"), disconnected)).await?,
+        )),
+        "join_cluster" => Ok(match supervisor.join(request.argument(0)?, disconnected).await? {
             Done::Now => {
                 audit("node.join").with("seed", request.argument(0)?).succeeded();
                 Answer::Done

@@ -12,8 +12,13 @@ impl Supervisor {
     ///
     /// # Errors
     /// The node has durable queues or messages or is in another cluster, or the other node is unreachable.
-    pub(crate) async fn join(&self, target: &str) -> Result<Done, Refused> {
-        let _joining = self.joining.lock().await;
+    pub(crate) async fn join(&self, target: &str, disconnected: impl Future<Output = ()>) -> Result<Done, Refused> {
+        let mut disconnected = std::pin::pin!(disconnected);
+        let _joining = tokio::select! {
+            biased;
+            () = &mut disconnected => return Err(Refused::disconnected()),
+            joining = self.joining.lock() => joining,
+        };
         let mut config = self.config.clone();
         config.cluster.use_own_secret();
         let settings = node_settings::settings(&config)?;
@@ -29,7 +34,7 @@ impl Supervisor {
         let running = self.phase().broker().cloned();
         let was_running = running.is_some();
         let join_stopped = async {
-            let mut state = self.lock_unless_starting().await?;
+            let mut state = self.lock_unless_starting(disconnected).await?;
             let State::Stopped(stored) = &mut *state else { return Err(Refused::Running) };
             self.complete_summary(stored).await?;
             if stored.is_in_cluster_of(target)? {
