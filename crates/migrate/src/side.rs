@@ -15,7 +15,7 @@ use crate::options::Endpoint;
 
 /// The temporary user on both brokers. It can access the selected virtual hosts and publish on behalf of other users.
 pub(crate) const OWN_USER: &str = "warrenmq-migrate";
-/// The name of the migration's connections.
+/// The name of the migration's connections. A deduplicating queue recognizes it, and keeps a copy that returns to it.
 pub(crate) const CONNECTION_NAME: &str = "warrenmq migrate";
 /// The heartbeat timeout of connections that are idle between requests. An API request in between can take half a minute.
 const IDLE_HEARTBEAT_S: u16 = 60;

@@ -71,7 +71,7 @@ impl Machine {
         self.consumers.credit(id, count);
         let mut count = 0;
         for sequence in claimed.iter() {
-            let is_claimed = self.claim(sequence, id);
+            let is_claimed = !self.may_have_dropped_relayed_copy(id, sequence) && self.claim(sequence, id);
             count += u32::from(is_claimed);
             if is_claimed && !id.is_mover() {
                 self.slot_mut(sequence).mark_adopted();
@@ -136,7 +136,7 @@ impl Shard {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Message, Outcome, Settings, Stamp};
+    use crate::{KeyOf, Message, Outcome, QueueLimits, Settings, Stamp};
 
     const A: ConsumerId = ConsumerId { connection: 1, local: 1 };
     const B: ConsumerId = ConsumerId { connection: 2, local: 1 };
@@ -299,6 +299,24 @@ mod tests {
         next.settle(A, &holding.held, Outcome::Ack);
         assert_eq!((next.counts().ready, next.counts().unacked), (2, 0));
         assert_eq!(delivered(&mut next), []);
+    }
+
+    #[test]
+    fn a_relay_gets_a_requeued_message_again_because_its_copy_may_have_been_dropped() {
+        let relay = ConsumerId { local: 1 | ConsumerId::RELAY, ..A };
+        for (holder, is_awaited, remaining) in [(relay, false, 1), (relay, true, 0), (A, false, 0)] {
+            let unique = Some(KeyOf(|_| Some([0; 16])));
+            let limits = Some(Box::new(QueueLimits { unique, ..QueueLimits::default() }));
+            let mut machine = Machine::new(QueueId(1), Settings { limits, ..Settings::default() });
+            machine.enqueue(Message::from_parts(b"\0\0", b"\0\0", b""), Stamp::default(), 0);
+            machine.get(holder, false).expect("the message is ready");
+            let holding = machine.holdings().remove(0);
+            machine.detach(holder, true);
+            (machine.reservation.awaits_reports, machine.reservation.marked) = (is_awaited, Sequence(1));
+            machine.adopt(&holding);
+            machine.settle(holder, &holding.held, Outcome::Ack);
+            assert_eq!((machine.counts().ready, machine.counts().unacked), (remaining, 0), "{holder:?}, {is_awaited}");
+        }
     }
 
     #[test]

@@ -5,12 +5,15 @@
 //!
 //! The queue drops a duplicate only if it is certain that the first message was still present. Otherwise the later message takes over the key.
 //!
+//! A shovel or federation link acknowledges a message after it has published a copy, and that copy can return to this queue first. A
+//! message therefore does not keep its key while such a [relay](ConsumerId::RELAY) holds it.
+//!
 //! A message that a mover has picked keeps its key, and its copy can return before the mover acknowledges it. The queue cannot tell that
 //! copy from another duplicate. It therefore keeps the original if it may have dropped any duplicate since the pick.
 
 use crate::collections::{SequenceMap, SortedSet};
 use crate::slot::State;
-use crate::{Intervals, Machine, Message, Order, Overflow, Sequence, Stamp};
+use crate::{ConsumerId, Intervals, Machine, Message, Order, Overflow, Sequence, Stamp};
 
 /// A collision-resistant digest of a deduplication key.
 pub type KeyDigest = [u8; 16];
@@ -26,6 +29,16 @@ impl PartialEq for KeyOf {
 }
 
 impl Eq for KeyOf {}
+
+impl ConsumerId {
+    /// The bit of a consumer number that marks a relay: a consumer that forwards its messages, such as a shovel. It is part of the number, so it
+    /// outlasts the consumer while its deliveries are unacknowledged. A leader of an earlier release ignores it.
+    pub const RELAY: u32 = 1 << 31;
+
+    fn is_relay(self) -> bool {
+        self.local & Self::RELAY != 0 && !self.is_mover()
+    }
+}
 
 /// A key whose message can expire. It has the times of the stamp, because the message's slot can be evicted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -114,6 +127,13 @@ impl Machine {
         first < self.reservation.marked && (is_adopted || self.reservation.awaits_reports || later < self.begun.0)
     }
 
+    /// Whether the queue may have dropped a relay's copy of this message while it did not know that the relay had the message. The
+    /// relay must then receive the message again, because its acknowledgement would remove the only copy.
+    pub(crate) fn may_have_dropped_relayed_copy(&self, holder: ConsumerId, sequence: Sequence) -> bool {
+        let was_awaited = self.reservation.awaits_reports && sequence < self.reservation.marked;
+        holder.is_relay() && self.settings.deduplicates() && !was_awaited
+    }
+
     /// Whether a postponed enforcement of the length limit may drop the ready message `first` in favour of those before `later`.
     fn may_be_displaced_before(&self, first: Sequence, later: Sequence) -> bool {
         let Some(limits) = self.settings.limits.as_deref() else { return false };
@@ -127,8 +147,10 @@ impl Machine {
 
     /// Whether the message `first` keeps its key, so that `later` is a duplicate.
     fn keeps_key(&self, digest: KeyDigest, first: Sequence, later: Sequence, now: u64) -> bool {
-        let state = self.slots.get(first.0).map_or(State::Ready, |slot| slot.state);
+        let slot = self.slots.get(first.0);
+        let state = slot.map_or(State::Ready, |slot| slot.state);
         let may_have_left = self.may_be_settled_before(first, later)
+            || slot.is_some_and(|slot| state == State::Held && self.holders.id(slot.holder).is_relay())
             || (state != State::Held && self.has_key_expired(digest, now))
             || (state == State::Ready && first < later && self.may_be_displaced_before(first, later));
         !may_have_left

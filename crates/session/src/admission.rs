@@ -101,10 +101,15 @@ pub(crate) fn closed(node: &Node, handle: &ConnectionHandle) {
 /// The protocol, both ends of the socket, and the name that the client gave the connection.
 fn label(info: &ConnectionInfo) -> String {
     let protocol = info.protocol.label();
-    match info.container.as_deref().or_else(|| property(info, "connection_name")) {
+    match given_name(info) {
         Some(given) => format!("{protocol} connection {} - {given}", info.name()),
         None => format!("{protocol} connection {}", info.name()),
     }
+}
+
+/// The name that the client gave the connection.
+pub(crate) fn given_name(info: &ConnectionInfo) -> Option<&str> {
+    info.container.as_deref().or_else(|| property(info, "connection_name"))
 }
 
 fn property<'a>(info: &'a ConnectionInfo, name: &str) -> Option<&'a str> {

@@ -51,7 +51,7 @@ pub(crate) async fn run(
     let (from, to) = (&shovel.source, &shovel.destination);
     let way = |source: &str, destination: &str| way(&**host, key, shovel, source, destination);
     let mut source = match &from.address {
-        Some(address) => bridges.source(from.consumer_name.as_ref().unwrap_or(&name), shovel, address).await?,
+        Some(address) => bridges.source(&name, shovel, address).await?,
         None => Client::open_any(&**host, &from.uris, &name).await?,
     };
     let (mut destination, rewriting) = if let Some(address) = &to.address {
@@ -187,8 +187,8 @@ async fn wait_while(condition: impl Fn() -> bool, stop: &mut watch::Receiver<boo
     true
 }
 
-/// Selects the messages that route only to their deduplicating source queue. That queue would confirm and drop the copy, because the
-/// unacknowledged original has the same key.
+/// Selects the messages that route only to their deduplicating source queue. A leader of an earlier release would confirm and drop the copy,
+/// because the unacknowledged original has the same key.
 fn retain_own_duplicates(host: &Arc<dyn Host>, shovel: &str, vhost: &str, queue: &str) -> Retention {
     let (host, shovel, vhost, queue) = (Arc::clone(host), shovel.to_owned(), vhost.to_owned(), queue.to_owned());
     let mut has_warned = false;

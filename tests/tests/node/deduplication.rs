@@ -2,6 +2,7 @@
 
 use amq_protocol::protocol::{BasicProperties, basic, confirm, exchange, tx};
 use amq_protocol::types::{AMQPValue, FieldTable};
+use serde_json::json;
 use warrenmq_tests::bytes::publish_bytes;
 use warrenmq_tests::http::Http;
 use warrenmq_tests::methods::{ack, exchange_bind, exchange_declare, publish, queue_bind, queue_declare, table, text};
@@ -289,4 +290,37 @@ fn a_shovel_keeps_a_message_that_routes_only_to_its_deduplicating_source() {
     c.has_ready("out", 1);
     node.ctl_ok(&["clear_parameter", "shovel", "s"]);
     eventually("the message is back", || c.take_text("q").is_some_and(|body| body == "returns"));
+}
+
+#[test]
+fn a_queue_keeps_a_copy_that_returns_while_a_shovel_holds_the_original() {
+    let node = Node::start();
+    let mut c = Wire::open(&node);
+    let remote = format!("amqp://guest:guest@{}", node.addr());
+    for (name, protocol, uri) in [("a", "amqp091", "amqp://"), ("b", "amqp091", &remote), ("c", "amqp10", &remote)] {
+        let [source, fanout] = ["source", "fanout"].map(|role| format!("{role}-{name}"));
+        let deduplicates = table([("x-message-deduplication", true.into())]);
+        c.call(queue_declare(&source).with(|m| (m.durable, m.arguments) = (true, deduplicates)));
+        // The copy reaches the source before the shovel has its confirm. The second queue shows each round.
+        let seen = format!("seen-{name}");
+        let keeps_two = table([("x-max-length", AMQPValue::LongInt(2))]);
+        c.call(queue_declare(&seen).with(|m| m.arguments = keeps_two));
+        c.call(exchange_declare(&fanout, "fanout"));
+        for queue in [&source, &seen] {
+            c.call(queue_bind(queue, &fanout, ""));
+        }
+        send(&mut c, &source, key("1"), "circulates");
+        c.has_ready(&source, 1);
+        let mut shovel =
+            json!({"src-protocol": protocol, "src-uri": uri, "dest-uri": "amqp://", "dest-exchange": fanout});
+        shovel["src-consumer-name"] = "orders".into();
+        match protocol {
+            "amqp10" => shovel["src-address"] = format!("/queues/{source}").into(),
+            _ => shovel["src-queue"] = source.as_str().into(),
+        }
+        node.ctl_ok(&["set_parameter", "shovel", name, &shovel.to_string()]);
+        c.has_ready(&seen, 2);
+        node.ctl_ok(&["clear_parameter", "shovel", name]);
+        eventually("the message is in its source", || c.take_text(&source).is_some_and(|body| body == "circulates"));
+    }
 }

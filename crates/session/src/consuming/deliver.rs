@@ -12,6 +12,7 @@ use topology::{QueueKind, strip_crlf};
 
 use super::channel::Consumer;
 use super::state::Consuming;
+use super::subscribe::mark_if_relay;
 use super::timeouts::timeout_for;
 use super::unacked::Unacked;
 use crate::channels::{Pending, PendingGet};
@@ -140,6 +141,7 @@ impl Consuming {
             return Err(Refusal::new(ReplyCode::ResourceLocked, text, operation).into());
         }
         let holder = self.channel(number)?.holder.map_or_else(|| self.new_consumer_number(operation), Ok)?;
+        let holder = mark_if_relay(cx, holder);
         self.channel(number)?.holder = Some(holder);
         let get = PendingGet {
             name: name.into(),

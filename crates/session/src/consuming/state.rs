@@ -19,8 +19,9 @@ use crate::channels::{Pending, not_open};
 use crate::context::Context;
 use crate::error::Refusal;
 
-/// The most consumers that one connection can create in its lifetime. The higher numbers are reserved for shovels and message actions.
-const MAX_CONSUMER_NUMBER: u32 = queue::ConsumerId::SHOVEL - 1;
+/// The most consumers that one connection can create in its lifetime. The higher numbers are reserved for shovels, federation links and
+/// message actions.
+const MAX_CONSUMER_NUMBER: u32 = (queue::ConsumerId::SHOVEL & !queue::ConsumerId::RELAY) - 1;
 
 /// The consuming state of a session. Its fields are private to this module's directory.
 #[derive(Debug, Default)]

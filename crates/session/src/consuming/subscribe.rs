@@ -13,6 +13,7 @@ use super::responders::backlog_limit;
 use super::state::Consuming;
 use super::stream_reader::StreamReader;
 use super::timeouts::timeout_for;
+use crate::admission::given_name;
 use crate::channels::Pending;
 use crate::context::Context;
 use crate::direct_reply::REPLY_TO_QUEUE;
@@ -29,6 +30,14 @@ fn refused(code: ReplyCode, text: impl Into<String>) -> Refusal {
 fn is_shovel(cx: &Context, spec: &SubscribeSpec) -> bool {
     spec.arguments.inner().contains_key("x-internal-shovel")
         && cx.handle.info.get().is_some_and(|it| it.local.is_none())
+}
+
+/// Marks a new consumer number if the connection has the name of a program that forwards messages.
+pub(super) fn mark_if_relay(cx: &Context, number: u32) -> u32 {
+    const PREFIXES: [&str; 3] = ["Shovel ", "Federation link ", "warrenmq migrate"];
+    let name = cx.handle.info.get().and_then(|info| given_name(info));
+    let is_relay = name.is_some_and(|name| PREFIXES.iter().any(|prefix| name.starts_with(prefix)));
+    if is_relay { number | ConsumerId::RELAY } else { number }
 }
 
 impl Consuming {
@@ -97,7 +106,7 @@ impl Consuming {
         let local = match self.new_consumer_number(MethodId::BASIC_CONSUME)? {
             // A number is never reused, so only the first consumer can have the reserved one.
             1 if record.durable && record.auto_delete && is_shovel(cx, &spec) => ConsumerId::SHOVEL,
-            local => local,
+            local => mark_if_relay(cx, local),
         };
         let window = if prefetch > 0 { prefetch } else { shared_prefetch };
         let open_stream = || {

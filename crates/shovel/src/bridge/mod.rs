@@ -55,7 +55,8 @@ impl<'a> Bridges<'a> {
     /// # Errors
     /// The broker is not reached, or refuses the login or the address.
     pub(crate) async fn source(&mut self, name: &str, shovel: &Definition, address: &str) -> Result<Client, Error> {
-        let open = |uri| attach(uri, self.network, name, Role::Receiver(address), false);
+        let link = shovel.source.consumer_name.as_deref().unwrap_or(name);
+        let open = |uri| attach(uri, self.network, (name, link), Role::Receiver(address), false);
         let (remote, attached) = first_that_opens(&shovel.source.uris, open).await?;
         let receiver = Receiver::new(&attached, shovel.source.prefetch, shovel.destination.address.is_some());
         Ok(self.start(remote, receiver))
@@ -73,7 +74,7 @@ impl<'a> Bridges<'a> {
         amending: impl FnOnce(&str) -> Amending,
     ) -> Result<Client, Error> {
         let is_settled = shovel.ack_mode != AckMode::OnConfirm;
-        let open = |uri| attach(uri, self.network, name, Role::Sender(address), is_settled);
+        let open = |uri| attach(uri, self.network, (name, name), Role::Sender(address), is_settled);
         let (remote, attached) = first_that_opens(&shovel.destination.uris, open).await?;
         let spooled = SpooledPrefix::new(self.network.spool());
         let sender =

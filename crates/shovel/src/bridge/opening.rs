@@ -41,7 +41,7 @@ pub(super) struct Attached {
 pub(super) async fn attach(
     uri: &Uri,
     network: &dyn Network,
-    name: &str,
+    (connection_name, link_name): (&str, &str),
     role: Role<'_>,
     is_settled: bool,
 ) -> Result<(Client, Attached), Error> {
@@ -60,8 +60,10 @@ pub(super) async fn attach(
         let hostname = uri.hostname.clone().unwrap_or_else(of_path);
         let idle_ms = uri.idle_time_out_ms.unwrap_or(u32::from(uri.heartbeat_s) * 1000);
         // Brokers may refuse a container that they think is still connected.
-        let container =
-            format!("{name} {:x}", SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos());
+        let container = format!(
+            "{connection_name} {:x}",
+            SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos()
+        );
         performative(&mut client.output, 0, code::OPEN, |open| {
             open.put(Value::String(&container)).put(Value::String(&hostname)).put(DECODER.max_frame_size.into());
             open.put(Value::Null).put_some(Some(idle_ms).filter(|&ms| ms > 0));
@@ -78,7 +80,7 @@ pub(super) async fn attach(
                 Performative::Begin(begin) => {
                     (attached.next_outgoing_id, attached.incoming_window) =
                         (begin.next_outgoing_id, begin.incoming_window);
-                    client::attach(&mut client.output, name, role, is_settled);
+                    client::attach(&mut client.output, link_name, role, is_settled);
                 }
                 // Without its own end of the link the broker refuses it, and says why next.
                 Performative::Attach(link)
