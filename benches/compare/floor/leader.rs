@@ -16,7 +16,7 @@ use super::queues::{Publish, Queues, Step};
 use super::sockets::{Output, Sockets};
 
 /// A batch leaves with the first round in which it has this age or this size. The broker has the same limits.
-const BATCH_INTERVAL: Duration = Duration::from_millis(5);
+const BATCH_INTERVAL: Duration = Duration::from_millis(20);
 const BATCH_BYTES: usize = 256 << 10;
 
 /// The leader's view of a follower. Its index is the ID of its connection.

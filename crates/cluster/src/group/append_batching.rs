@@ -12,9 +12,12 @@ use raft::eraftpb::Message;
 
 use super::{Group, Output};
 
-/// The longest time for which a message is held. A commit waits this much longer when one of the fastest voters stalls.
-const FLUSH_INTERVAL: Duration = Duration::from_millis(5);
-/// The period over which the rate of entries is measured. Below one entry per flush, the timer would cost more than it saves.
+/// The longest time for which a message is held. A commit waits this much longer when one of the fastest voters stalls. It is close to
+/// the interval of the lease renewals, which then share the wake-up and the frame of a flush.
+const FLUSH_INTERVAL: Duration = Duration::from_millis(20);
+/// A node batches if its entries are at most this far apart on average. Below that rate, the saving is not worth a delay.
+const MAX_ENTRY_INTERVAL: Duration = Duration::from_millis(5);
+/// The period over which the rate of entries is measured.
 const RATE_WINDOW: Duration = Duration::from_millis(100);
 /// A batch with this many entries is sent at once. It must stay below `Config::inflight_appends`, which also counts held messages.
 const MAX_HELD_ENTRIES: usize = 32;
@@ -23,15 +26,34 @@ const MAX_HELD_BYTES: usize = 256 << 10;
 /// A new sample contributes one part in this many to a smoothed response time.
 const SMOOTHING: u32 = 8;
 
-/// The smoothed time from sending entries to their acknowledgement, by Raft ID. All groups of a node share it, so that they choose
-/// the same followers and the others sync less often.
+/// The measurements that all groups of a node share. The groups therefore batch together and choose the same followers, so that the
+/// other followers sync less often.
 #[derive(Debug, Default)]
-pub(crate) struct ResponseTimes(BTreeMap<u64, Duration>);
+pub(crate) struct AppendLoad {
+    /// The smoothed time from sending entries to their acknowledgement, by Raft ID.
+    response_times: BTreeMap<u64, Duration>,
+    /// The start of the current [`RATE_WINDOW`].
+    window_start: Duration,
+    /// The entries that the batching groups have appended since then.
+    entries: u64,
+    /// The previous window had at least one entry per [`MAX_ENTRY_INTERVAL`].
+    is_busy: bool,
+}
 
-impl ResponseTimes {
+impl AppendLoad {
+    /// Ends the current window if it is due.
+    pub(crate) fn measure_rate(&mut self, now: Duration) {
+        let elapsed = now.saturating_sub(self.window_start);
+        if elapsed >= RATE_WINDOW {
+            self.is_busy =
+                MAX_ENTRY_INTERVAL.saturating_mul(u32::try_from(self.entries).unwrap_or(u32::MAX)) >= elapsed;
+            (self.window_start, self.entries) = (now, 0);
+        }
+    }
+
     /// Adds the latest sample of a follower, and returns its expected response time.
-    fn update(&mut self, id: u64, follower: &mut Follower, now: Duration) -> Duration {
-        let smoothed = self.0.entry(id).or_default();
+    fn response_time(&mut self, id: u64, follower: &mut Follower, now: Duration) -> Duration {
+        let smoothed = self.response_times.entry(id).or_default();
         if let Some(sample) = follower.sample.take() {
             *smoothed = (*smoothed * (SMOOTHING - 1) + sample) / SMOOTHING;
         }
@@ -50,7 +72,7 @@ struct Follower {
     held_bytes: usize,
     /// The last index and the send time of the unacknowledged message that is being timed.
     timed: Option<(u64, Duration)>,
-    /// The latest response time that is not in [`ResponseTimes`] yet.
+    /// The latest response time that is not in [`AppendLoad`] yet.
     sample: Option<Duration>,
 }
 
@@ -93,10 +115,10 @@ fn last_index(append: &Message) -> u64 {
 pub(super) struct AppendBatcher {
     /// The state machine tolerates followers that lag by [`FLUSH_INTERVAL`].
     is_allowed: bool,
-    /// The start of the current [`RATE_WINDOW`], and the last index at that time.
-    window: (Duration, u64),
-    /// The previous window had at least one entry per [`FLUSH_INTERVAL`].
-    is_busy: bool,
+    /// The last index at the previous flush or tick.
+    last_index: u64,
+    /// The group counts as idle from this time. An idle group holds no messages, so it adds no work to the flushes of the others.
+    idle_at: Duration,
     /// The next flush. It is set only in a tick, after which the driver reads the deadline again.
     flush_at: Option<Duration>,
     /// By Raft ID. Messages for other members are never held. Empty while `flush_at` is `None`.
@@ -124,24 +146,16 @@ impl AppendBatcher {
             follower.sample = Some(now.saturating_sub(sent_at));
         }
     }
-
-    fn measure_rate(&mut self, last: u64, now: Duration) {
-        let (elapsed, entries) = (now.saturating_sub(self.window.0), last.saturating_sub(self.window.1));
-        if elapsed >= RATE_WINDOW {
-            self.is_busy = FLUSH_INTERVAL.saturating_mul(u32::try_from(entries).unwrap_or(u32::MAX)) >= elapsed;
-            self.window = (now, last);
-        }
-    }
 }
 
 impl Group {
-    /// Sets whether followers may lag by a few milliseconds. It takes effect at the next flush.
+    /// Sets whether followers may lag by [`FLUSH_INTERVAL`]. It takes effect at the next flush.
     pub(crate) fn allow_append_batching(&mut self, is_allowed: bool) {
         self.batcher.is_allowed = is_allowed;
     }
 
     /// Sends the held messages when they are due, and chooses the followers that are deferred until the next flush.
-    pub(crate) fn flush_appends(&mut self, times: &mut ResponseTimes, now: Duration, out: &mut Output) {
+    pub(crate) fn flush_appends(&mut self, load: &mut AppendLoad, now: Duration, out: &mut Output) {
         if self.batcher.flush_at.is_some_and(|at| now < at) {
             return;
         }
@@ -149,9 +163,16 @@ impl Group {
         let (configuration, last) = (&raft.store().hard.configuration, raft.raft_log.last_index());
         let mut previous = std::mem::take(&mut batcher.followers);
         previous.values_mut().for_each(|follower| follower.release(now, &mut out.messages));
-        batcher.measure_rate(last, now);
         batcher.flush_at = None;
-        if !self.leading || !batcher.is_allowed || !batcher.is_busy || configuration.is_joint() {
+        let appended = last.saturating_sub(std::mem::replace(&mut batcher.last_index, last));
+        if !self.leading || !batcher.is_allowed || configuration.is_joint() {
+            return;
+        }
+        if appended > 0 {
+            load.entries = load.entries.saturating_add(appended);
+            batcher.idle_at = now + RATE_WINDOW;
+        }
+        if !load.is_busy || now >= batcher.idle_at {
             return;
         }
         let mut voters = Vec::new();
@@ -161,7 +182,7 @@ impl Group {
             }
             let mut follower = Follower { is_deferred: true, ..previous.remove(&id).unwrap_or_default() };
             if configuration.voters.iter().any(|voter| voter.raw() == id) {
-                voters.push((times.update(id, &mut follower, now), id));
+                voters.push((load.response_time(id, &mut follower, now), id));
             }
             batcher.followers.insert(id, follower);
         }

@@ -50,7 +50,7 @@ use crate::{
     member::{Configuration, ConfigurationChange, MemberId},
 };
 
-pub(crate) use append_batching::ResponseTimes;
+pub(crate) use append_batching::AppendLoad;
 pub use cache::PROPOSED_TAG;
 pub(crate) use cache::{Payload, kind, payload, raft_entry, tag};
 pub use closing::{AckMark, Removal, Tombstone, has_tombstone};

@@ -26,8 +26,8 @@ use crate::{
     error::{ClusterError, ProposeError},
     event::{Event, Fault, Proposed},
     group::{
-        AckMark, AssignedReplicas, AwaitedVoters, Disk, Fetch, Group, GroupCounts, GroupStart, Output, Payload,
-        Removal, ResponseTimes, StartRisk, Tombstone,
+        AckMark, AppendLoad, AssignedReplicas, AwaitedVoters, Disk, Fetch, Group, GroupCounts, GroupStart, Output,
+        Payload, Removal, StartRisk, Tombstone,
     },
     input::Malformed,
     member::{Configuration, ConfigurationChange, MemberId},
@@ -115,8 +115,8 @@ pub struct Node {
     deferred: Deferred,
     /// The connection state and the latest status of each other node.
     peers: Peers,
-    /// Selects the followers that receive entries first.
-    response_times: ResponseTimes,
+    /// Decides whether the groups batch their appends, and which followers receive entries first.
+    append_load: AppendLoad,
     /// The snapshot transfers in progress.
     transfers: Transfers,
     /// The outputs that the next turn returns.
@@ -194,7 +194,7 @@ impl Node {
             groups: BTreeMap::new(),
             deferred: Deferred::default(),
             peers: Peers::default(),
-            response_times: ResponseTimes::default(),
+            append_load: AppendLoad::default(),
             transfers: Transfers::default(),
             outputs: Outputs::default(),
             reach: 0,
@@ -513,13 +513,14 @@ impl Node {
         if self.next_tick <= now {
             self.next_tick = now + self.config.tick;
         }
-        let mut response_times = std::mem::take(&mut self.response_times);
+        let mut append_load = std::mem::take(&mut self.append_load);
         self.each_group(|group, out| {
             group.poll(now);
-            group.flush_appends(&mut response_times, now, out);
+            group.flush_appends(&mut append_load, now, out);
             group.renew_lease(now, out);
         });
-        self.response_times = response_times;
+        append_load.measure_rate(now);
+        self.append_load = append_load;
         if ticks > 0 {
             self.poll_transfers(now);
             self.limit_bytes_in_flight();
@@ -701,7 +702,7 @@ impl Node {
         self.group_mut(group).ok_or(ProposeError::NoGroup)?.propose(Payload { bytes, tail })
     }
 
-    /// Lets a busy leader of this group delay, by a few milliseconds, the append messages for which no commit waits. It is off
+    /// Lets a busy leader of this group delay, by up to 20 ms, the append messages for which no commit waits. It is off
     /// when a group opens.
     pub fn allow_append_batching(&self, group: GroupId, is_allowed: bool) {
         if let Some(group) = self.groups.get(&group) {

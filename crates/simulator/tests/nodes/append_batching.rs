@@ -45,3 +45,29 @@ fn entries_go_to_the_other_follower_at_once_while_one_disk_stalls() {
         assert!(appends > ENTRIES * 9 / 10, "{appends} append messages");
     }
 }
+
+#[test]
+fn shards_that_are_busy_only_in_total_batch_their_appends() {
+    const ROUNDS: u64 = 50;
+    let mut scenarios = (0..).map(|seed| Scenario::with_queues(seed, 3));
+    let mut scenario = scenarios.find(|it| it.queues[0].shard != it.queues[2].shard).expect("the range is endless");
+    // Queue 1 has a length limit.
+    let queues = [scenario.queues[0], scenario.queues[2]];
+    let [leader, ..] = scenario.roles(queues[0]);
+    scenario.move_leader(group_of(queues[1]), leader);
+    let client = scenario.client(leader);
+    // Each shard gets 167 entries per second.
+    let publish_to_both = |scenario: &mut Scenario| {
+        for queue in (0..ROUNDS).flat_map(|_| queues) {
+            scenario.tell(client, |client, publish| publish(client, queue));
+            scenario.pass(3);
+        }
+        let views =
+            scenario.world.processes().flat_map(|it| queues.map(|queue| it.node.groups().view(group_of(queue))));
+        views.map(|view| view.expect("the node runs").counts.appends_received).sum::<u64>()
+    };
+    let before = publish_to_both(&mut scenario);
+    let appends = publish_to_both(&mut scenario) - before;
+    // Without batching, both followers receive each entry and its commit separately.
+    assert!(appends < 2 * ROUNDS * 7 / 2, "{appends} append messages");
+}
