@@ -58,31 +58,19 @@ pub struct LocalCopy {
     pub missing_queues: Option<Vec<(String, String)>>,
 }
 
-/// The size of the smallest majority that is left without a leader when its nodes restart. A single voter elects itself at once.
-const MIN_MAJORITY: usize = 2;
+/// This many nodes can be a majority that has no leader yet. A copy cannot rule that out, because the voters can have changed since.
+pub const MIN_MAJORITY: usize = 2;
 
-impl LocalCopy {
-    /// The running nodes that can know of a membership change that this copy lacks. Every majority has a node with all committed entries.
-    /// A node that this copy has removed is in no healthy majority.
-    pub fn newer_nodes<'a>(&self, running: &'a [RunningNode]) -> Vec<&'a RunningNode> {
-        let is_newer = |node: &RunningNode| node.metadata_end.is_none_or(|end| end > self.metadata_end);
-        running.iter().filter(|node| node.has_data && !self.removed.contains(&node.id) && is_newer(node)).collect()
-    }
-
-    /// Whether this copy lists a member.
-    #[must_use]
-    pub fn has_member(&self, id: MemberId) -> bool {
-        self.members.iter().any(|member| member.id == id)
-    }
-
-    /// Whether the running nodes can belong to a majority of members or voters that this copy does not know.
-    #[must_use]
-    pub fn may_miss_majority(&self, running: &[RunningNode]) -> bool {
-        let newer = self.newer_nodes(running);
-        let voters = self.groups.first().map(|metadata| &metadata.configuration.voters[..]).unwrap_or_default();
-        newer.iter().any(|node| !self.has_member(node.id))
-            || newer.len() >= MIN_MAJORITY && newer.iter().any(|node| !voters.contains(&node.id))
-    }
+/// The running nodes that can know of a membership change after `metadata_end`. Every majority has a node with all committed entries.
+/// A node that is `removed` by then is in no healthy majority.
+#[must_use]
+pub fn newer_nodes<'a>(
+    running: &'a [RunningNode],
+    metadata_end: (u64, u64),
+    removed: &[MemberId],
+) -> Vec<&'a RunningNode> {
+    let is_newer = |node: &RunningNode| node.metadata_end.is_none_or(|end| end > metadata_end);
+    running.iter().filter(|node| node.has_data && !removed.contains(&node.id) && is_newer(node)).collect()
 }
 
 /// A member of the cluster.
@@ -313,8 +301,7 @@ pub async fn check_majority_is_lost(settings: &Settings) -> Result<(), StartErro
         }
     }
     // The members can have changed since this copy was written, so their leader is asked too.
-    if shows_majority(settings, &running)
-        || copy.is_some_and(|copy| copy.may_miss_majority(&running))
+    if shows_majority(settings, &running, &copy.map(|copy| copy.removed).unwrap_or_default())
         || replication::has_majority_without(own, me, &former_ids, addresses).await?
     {
         let dir = &settings.data_dir;
@@ -348,17 +335,21 @@ pub async fn open_addresses(addresses: impl IntoIterator<Item = String>) -> Vec<
     attempts.join_all().await.into_iter().flatten().flatten().collect()
 }
 
-/// Whether the running members are a majority, even without a leader. One fewer is enough if they have elected a leader that this
+/// Whether the running members can be a majority, even without a leader. One fewer is enough if they have elected a leader that this
 /// node has missed: they may have confirmed messages since [`begin`].
-fn shows_majority(settings: &Settings, running: &[RunningNode]) -> bool {
+fn shows_majority(settings: &Settings, running: &[RunningNode], removed: &[MemberId]) -> bool {
     let stored = crate::startup_repair::open_existing(&settings.data_dir).and_then(|(identity, _, _lock)| {
         let log = readable_log(settings, identity)?;
-        let voters = cluster::stored_members(&log, METADATA).ok()??.voters;
-        (!voters.is_empty()).then(|| (voters, metadata_end(&log).0))
+        let configuration = cluster::stored_members(&log, METADATA).ok()??;
+        (!configuration.voters.is_empty()).then(|| (configuration, metadata_end(&log)))
     });
     let with_data = || running.iter().filter(|node| node.has_data);
-    // Corruption can hide the voters. Two nodes are the smallest majority that lacks this one.
-    let Some((voters, term)) = stored else { return with_data().count() >= 2 };
+    // Corruption can hide the voters.
+    let Some((configuration, own_end @ (term, _))) = stored else { return with_data().count() >= MIN_MAJORITY };
+    let (newer, voters) = (newer_nodes(running, own_end, removed), &configuration.voters);
+    if newer.len() >= MIN_MAJORITY || newer.iter().any(|node| !configuration.contains(node.id)) {
+        return true;
+    }
     let present: Vec<_> = with_data().filter(|node| voters.contains(&node.id)).collect();
     // A node that holds a lease reports no log end.
     let has_missed_leader = present.iter().any(|node| node.metadata_end.is_none_or(|end| end.0 > term));

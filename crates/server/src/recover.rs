@@ -299,15 +299,15 @@ fn check(copy: &LocalCopy, running: &[RunningNode]) -> anyhow::Result<()> {
     if copy.groups.first().is_none_or(|metadata| metadata.configuration.is_empty()) {
         bail!("this node has never received the cluster's data. Recover another node, or restore a backup");
     }
-    let witnesses = copy.newer_nodes(running);
-    if let Some(newer) = witnesses.iter().find(|node| !copy.has_member(node.id)) {
+    let witnesses = recovery::newer_nodes(running, copy.metadata_end, &copy.removed);
+    if let Some(newer) = witnesses.iter().find(|node| copy.members.iter().all(|member| member.id != node.id)) {
         bail!(
             "this copy is outdated: node {} has joined the cluster since, and is running. {OUTDATED_ADVICE}",
             newer.name.escape_debug()
         );
     }
     // The majority check below is valid only if the member list of this copy is current.
-    for node in witnesses {
+    for node in &witnesses {
         if let Some(removed) =
             copy.members.iter().find(|it| node.unlisted.contains(&it.id) && !copy.removed.contains(&it.id))
         {
@@ -336,7 +336,7 @@ fn check(copy: &LocalCopy, running: &[RunningNode]) -> anyhow::Result<()> {
          \"A last replica on a corrupt node\" in docs/scaling.md"
     );
     ensure!(
-        !copy.may_miss_majority(running),
+        witnesses.len() < recovery::MIN_MAJORITY,
         "this copy is outdated: several running nodes have newer metadata, and the votes may have moved to them. {OUTDATED_ADVICE}"
     );
     Ok(())
