@@ -57,8 +57,11 @@ pub(crate) fn changes(
     let mut recoveries = stored.recoveries.clone();
     recoveries.retain(|group, recovery| {
         let record = stored.shards.get(group).cloned().unwrap_or_default();
+        // A node that has returned can be connected to the founder without reaching this node.
+        let has_returned = recovery.down.iter().any(|node| peers.is_reached_by_peer(*node));
         // A request can outlast its founder's membership, for example after a failover to a standby.
-        peers.members().contains(&recovery.founder)
+        !has_returned
+            && peers.members().contains(&recovery.founder)
             && reports.get(group).is_some_and(|report| !recovery.is_obsolete(&record, report, &connected))
     });
     let mut planner = Planner {
