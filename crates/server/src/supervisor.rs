@@ -511,6 +511,11 @@ impl Supervisor {
         Ok(Done::Now)
     }
 
+    /// Waits until the earlier commands have released the state.
+    pub(crate) async fn wait_for_other_commands(&self) {
+        drop(self.state.lock().await);
+    }
+
     /// Locks the state for a command that can delete data. The node counts as running between two brokers of a repair or a restart.
     /// A command that waits for another one ends when its client has `disconnected`.
     async fn lock_unless_starting(

@@ -329,6 +329,9 @@ fn a_recovered_node_does_not_start_beside_a_member_that_has_joined_since() {
     let list = setup.arguments[peers].to_string_lossy().replace(cluster.address(1), cluster.address(3));
     setup.arguments[peers] = list.into();
     (1..3).for_each(|number| cluster.kill(number));
+    assert_recovery_does_not_start(setup.clone());
+    std::fs::remove_file(data_dir(&cluster, 0).join("dismissed")).expect("the refusal is stored");
+    setup.arguments.push("--accept-damage".into());
     assert_recovery_does_not_start(setup);
 }
 
@@ -515,7 +518,7 @@ fn a_reset_that_has_timed_out_does_not_remove_the_node_later() {
 }
 
 #[test]
-fn a_force_reset_that_has_timed_out_behind_another_command_deletes_nothing() {
+fn a_force_reset_or_start_that_has_timed_out_behind_another_command_has_no_effect() {
     let mut cluster = Cluster::start();
     cluster.is_whole();
     cluster.node(0).ctl_ok(&["stop_app"]);
@@ -523,11 +526,15 @@ fn a_force_reset_that_has_timed_out_behind_another_command_deletes_nothing() {
     let (node, path) = (cluster.node(0), data_dir(&cluster, 0).join("identity"));
     let identity = std::fs::read(&path).expect("the node has an identity");
     std::thread::scope(|scope| {
-        scope.spawn(|| node.ctl_fails(&["reset", "--timeout", "8"]));
+        scope.spawn(|| node.ctl_fails(&["reset", "--timeout", "10"]));
         let is_blocked = || node.ctl(&["stop_app", "--timeout", "1"]).status.code() == Some(75);
         eventually("the reset blocks other commands", is_blocked);
         assert_eq!(node.ctl_fails(&["force_reset", "--force", "--timeout", "1"]).0, 75);
+        assert_eq!(node.ctl_fails(&["start_app", "--timeout", "1"]).0, 75);
     });
+    // This command waits for all earlier ones, and fails if one of them has started the broker.
+    let (_, failure) = node.ctl_fails(&["reset", "--timeout", "2"]);
+    assert!(!failure.contains("stop_app"), "{failure}");
     cluster.start_missing();
     cluster.node(0).ctl_ok(&["start_app"]);
     assert!(std::fs::read(&path).is_ok_and(|now| now == identity), "the node has its data");

@@ -90,6 +90,11 @@ async fn start_app(supervisor: &Supervisor, disconnected: impl Future<Output = (
     static STARTING: Mutex<()> = Mutex::const_new(());
     let first = STARTING.try_lock();
     if first.is_ok() || matches!(supervisor.phase(), Phase::Stopped) {
+        tokio::select! {
+            biased;
+            () = disconnected => return Err(client_disconnected()),
+            () = supervisor.wait_for_other_commands() => {}
+        }
         supervisor.prepare_empty_start().await.map_err(|error| failed(&error))?;
         supervisor.start().await.map_err(|error| failed(&error))?;
     } else {

@@ -33,6 +33,22 @@ impl Supervisor {
         let explain = |error| self.explain_join_error(error, target, own);
         let running = self.phase().broker().cloned();
         let was_running = running.is_some();
+        if let Some(broker) = running {
+            // A join that is refused or unnecessary must not disconnect the clients.
+            let stored = Stored::by(&broker).await;
+            if stored.is_in_cluster_of(target)? {
+                return Ok(Done::Before);
+            }
+            stored.check_disposable()?;
+            tokio::select! {
+                biased;
+                () = &mut disconnected => return Err(Refused::disconnected()),
+                checked = broker::check_join(own, &address) => checked.map_err(explain)?,
+            };
+        }
+        let has_stopped = was_running && self.stop().await? == Done::Now;
+        // A command that has stopped the broker continues without its client.
+        let disconnected = async { if has_stopped { std::future::pending().await } else { disconnected.await } };
         let join_stopped = async {
             let mut state = self.lock_unless_starting(disconnected).await?;
             let State::Stopped(stored) = &mut *state else { return Err(Refused::Running) };
@@ -58,19 +74,10 @@ impl Supervisor {
             }
             Ok(Done::Now)
         };
-        let stored = match running {
-            Some(broker) => Stored::by(&broker).await,
-            None => return join_stopped.await,
-        };
-        // A join that is refused or unnecessary must not disconnect the clients.
-        if stored.is_in_cluster_of(target)? {
-            return Ok(Done::Before);
-        }
-        stored.check_disposable()?;
-        broker::check_join(own, &address).await.map_err(explain)?;
-        self.stop().await?;
         let joined = join_stopped.await;
-        self.start().await?;
+        if has_stopped {
+            self.start().await?;
+        }
         joined
     }
 
