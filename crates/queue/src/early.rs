@@ -17,8 +17,9 @@ use crate::{
 
 /// Set in every alias, and in no sequence number.
 const ALIAS: u64 = 1 << 63;
-/// The low bits of an alias count a leader's early deliveries. The bits above them hold its term.
-const COUNTER_BITS: u32 = 40;
+/// The distance between the first aliases of consecutive terms: 2^62 divided by the golden ratio. Terms can jump, and this factor
+/// keeps their aliases apart for every size of the jump.
+const ALIASES_PER_TERM: u64 = 0x278D_DE6E_5FD2_9F05;
 
 /// The source of a leader's aliases.
 #[derive(Debug, Default)]
@@ -26,7 +27,7 @@ pub(crate) struct Aliases(u64);
 
 impl Aliases {
     pub(crate) fn of_term(term: u64) -> Self {
-        Self(term << COUNTER_BITS)
+        Self(term.wrapping_mul(ALIASES_PER_TERM))
     }
 
     /// An alias is never `u64::MAX`, because intervals add one to it.

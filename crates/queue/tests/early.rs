@@ -164,3 +164,11 @@ fn a_reconnected_node_keeps_the_early_deliveries_that_it_reports() {
     leader.settle(&sent[2], Outcome::Ack);
     assert_eq!(leader.removed(), [1, 3]);
 }
+
+#[test]
+fn the_aliases_of_two_leaders_differ_after_any_jump_of_the_term() {
+    let alias = |term| Leader::new(term, 1).propose("a")[0].sequence;
+    for bits in 0..48 {
+        assert_ne!(alias(2), alias(2 + (1 << bits)), "a jump of 2^{bits}");
+    }
+}

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use amq_protocol::protocol::confirm;
+use warrenmq_tests::clock::FakeClock;
 use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::methods::queue_declare;
 use warrenmq_tests::node::binary;
@@ -215,16 +216,52 @@ fn a_node_that_has_met_the_restored_nodes_does_not_reuse_its_segments() {
 }
 
 #[test]
-fn a_corrupt_node_does_not_reuse_its_segments_if_the_restored_nodes_have_an_earlier_term() {
-    let mut cluster = Cluster::start_with(&format!("{CONFIG}cluster.full_restart_timeout = 500\n"));
+fn a_late_node_that_has_made_a_catch_up_does_not_replace_the_messages_of_a_restored_majority() {
+    let Some(clock) = FakeClock::new() else { return };
+    let config = format!("{CONFIG}cluster.full_restart_timeout = 500\nlog.file = node.log\n");
+    let mut cluster = Cluster::start_as(&config, |_, setup| clock.install(setup));
     restore_majority(&mut cluster, |cluster| {
-        // Each restart skips a random number of terms. The restored nodes skip once, and almost always stay below the sum.
+        // Node 0 misses these elections, and the catch-up does not tell it where their terms began.
+        cluster.kill(0);
         for _ in 0..3 {
-            (0..3).for_each(|number| cluster.kill(number));
-            cluster.start_missing();
-            cluster.is_whole();
+            (1..3).for_each(|number| cluster.kill(number));
+            cluster.begin_to_start(1);
+            [2, 1].into_iter().for_each(|number| cluster.start_one(number));
+            publish(cluster.node(1), "forgotten");
         }
+        publish_and_compact(cluster, "z", &[1, 2]);
+        cluster.start_missing();
+        cluster.is_whole();
+        cluster.kill(0);
+        // The restore takes an hour.
+        clock.set_error(3600);
+    });
+    publish(cluster.node(1), "new");
+
+    (1..3).for_each(|number| cluster.stop(number));
+    let late = Starting::begin(cluster.setup(0).clone());
+    cluster.begin_to_start(1);
+    [2, 1].into_iter().for_each(|number| cluster.start_one(number));
+    let mut client = Wire::open(cluster.node(1));
+    client.has_ready("q", 2);
+    assert_eq!(std::iter::from_fn(|| client.take_text("q")).collect::<Vec<_>>(), ["first", "new"]);
+    await_log(&cluster, 0, "diverges");
+    drop(late.end());
+}
+
+#[test]
+fn a_corrupt_node_does_not_reuse_its_segments_if_the_restored_nodes_have_an_earlier_term() {
+    let Some(clock) = FakeClock::new() else { return };
+    let config = format!("{CONFIG}cluster.full_restart_timeout = 500\n");
+    let mut cluster = Cluster::start_as(&config, |_, setup| clock.install(setup));
+    restore_majority(&mut cluster, |cluster| {
+        (0..3).for_each(|number| cluster.kill(number));
+        // The first term after a restart follows the time.
+        clock.set_error(3600);
+        cluster.start_missing();
+        cluster.is_whole();
         cluster.stop(0);
+        clock.set_error(0);
     });
     (0..2).for_each(|_| publish_and_compact(&cluster, "y", &[1, 2]));
     let dir = data_dir(&cluster, 0);

@@ -7,15 +7,11 @@
 //! protects them. Once a member is known to be restored ([`Group::distrust_leaders`]), they are treated as committed.
 
 use raft::eraftpb::{Message, MessageType};
-use raft::{INVALID_ID, StateRole};
 use storage::Index;
 
 use super::{Group, Position};
 use crate::event::{Fault, SnapshotId};
 use crate::member::MemberId;
-
-/// The first election after a start skips fewer terms than this. Two histories share a term with about the inverse of it as probability.
-const MAX_SKIPPED_TERMS: u64 = 1 << 16;
 
 /// The part of the log that an earlier run wrote, until a leader has confirmed it.
 #[derive(Clone, Copy, Debug)]
@@ -149,31 +145,6 @@ impl Group {
             self.dirty = true;
         }
         true
-    }
-
-    /// Moves a new candidacy to a random later term if this member may have been restored. Entries are compared by index and term, so it must
-    /// not reuse a term of the history that it has forgotten. For Raft this is the same as a series of lost elections.
-    pub(super) fn skip_terms(&mut self) {
-        let (term, ..) = self.last_raft_state;
-        if self.raft.raft.state != StateRole::Candidate || self.term() == term || self.is_history_confirmed() {
-            return;
-        }
-        let skipped = self.next_random() % MAX_SKIPPED_TERMS;
-        let (term, raft) = (self.term(), &mut self.raft.raft);
-        raft.term += skipped;
-        let is_request =
-            |message: &&mut Message| message.get_msg_type() == MessageType::MsgRequestVote && message.term == term;
-        raft.msgs.iter_mut().filter(is_request).for_each(|request| request.term += skipped);
-    }
-
-    /// The same for a restarted sole voter, which is never seen as a candidate.
-    pub(crate) fn skip_terms_of_sole_voter(&mut self) {
-        if self.inherited.is_some() && self.is_sole_voter() {
-            let term = self.term() + self.next_random() % MAX_SKIPPED_TERMS;
-            self.raft.raft.become_follower(term, INVALID_ID);
-            self.set_election_timeout();
-            self.after_raft();
-        }
     }
 
     /// A candidate with another history gets no vote. If it won, the members that agree with each other would have to stop.

@@ -18,7 +18,7 @@ use super::{Group, GroupStart, Position};
 use crate::error::ClusterError;
 use crate::member::Configuration;
 
-/// The bits of a term below its epoch. Each restart skips up to 2^16 terms, so they last for 2^24 restarts.
+/// The bits of a term below its epoch. The cluster time takes at most half of them. The rest lasts for 2^23 restarts.
 const TERM_BITS: u32 = 40;
 /// The last epoch whose terms are valid.
 pub const MAX_EPOCH: u64 = (super::MAX_NUMBER >> TERM_BITS) - 1;

@@ -15,6 +15,7 @@ mod divergence_tests;
 mod election;
 mod epoch;
 mod first_election;
+mod first_term;
 mod guard;
 mod hard_state;
 mod in_flight;
@@ -167,6 +168,10 @@ pub(crate) struct Group {
     campaigns_left: u32,
     /// The count of random numbers so far. With the seed, it determines the next one.
     random_count: u64,
+    /// See [`crate::Node::set_time`].
+    time_ms: u64,
+    /// Whether a candidacy since the start has skipped a random number of terms.
+    has_skipped_terms: bool,
     /// The term, role, leader and vote after the last call into Raft, to detect a change.
     last_raft_state: (u64, StateRole, u64, u64),
     /// The counters for the metrics.

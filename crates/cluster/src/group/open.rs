@@ -186,6 +186,8 @@ impl Group {
             campaign_at: None,
             campaigns_left: 0,
             random_count: 0,
+            time_ms: 0,
+            has_skipped_terms: false,
             last_raft_state: (0, StateRole::Follower, INVALID_ID, INVALID_ID),
             counts: GroupCounts::default(),
             election_timeout: 0,

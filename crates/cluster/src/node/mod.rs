@@ -548,6 +548,12 @@ impl Node {
         }
     }
 
+    /// Sets the cluster time in milliseconds since the Unix epoch, from which the first election after a start derives its term.
+    /// Call it before each [`Node::tick`]. Without it, that term is only random.
+    pub fn set_time(&mut self, time_ms: u64) {
+        self.groups.values_mut().for_each(|group| group.get_mut().set_time(time_ms));
+    }
+
     fn each_group(&mut self, mut act: impl FnMut(&mut Group, &mut Output)) {
         let mut out = Output::default();
         for (id, group) in &mut self.groups {

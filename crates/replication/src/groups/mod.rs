@@ -15,6 +15,7 @@ use cluster::{ClusterError, Config, Configuration, GroupStart, GroupView, Member
 use durable::{METADATA, Store, shard_group};
 use inboxes::ShardInput;
 use parking_lot::{Mutex, RwLock};
+use runtime::clock;
 use rustc_hash::FxHashMap;
 use storage::{GroupId, Latencies, LatencyCounts, Log};
 use tokio::runtime::Handle;
@@ -318,7 +319,11 @@ impl Groups {
         let deadline = self.inspect(Node::deadline);
         let delay = deadline.map_or(max_wait, |deadline| deadline.saturating_sub(self.peers.now()).min(max_wait));
         let _ = tokio::time::timeout(delay, self.deadline_changed.notified()).await;
-        deadline.is_some() && self.with_node(|node, now| node.tick(now)).is_some()
+        let tick = |node: &mut Node, now| {
+            node.set_time(clock::now_ms());
+            node.tick(now);
+        };
+        deadline.is_some() && self.with_node(tick).is_some()
     }
 
     pub(crate) fn reschedule_tick(&self) {
