@@ -37,6 +37,7 @@ mod restore;
 mod retention;
 mod scrub;
 mod segment;
+mod shared_files;
 mod staging;
 mod start;
 mod stream;

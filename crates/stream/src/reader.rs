@@ -449,7 +449,7 @@ impl Reader {
                 return Ok(true);
             }
             let path = self.stream.files.segment(segment.name);
-            let file = match self.stream.files.read_segment(&segment) {
+            let file = match self.stream.shared_files.read_segment(&self.stream.files, &segment) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
                     if !self.stream.view.lock().has(segment.name) {
                         // Retention has just deleted it.

@@ -19,6 +19,7 @@ use crate::reader::ReaderFile;
 use crate::record::Record;
 use crate::repair::Repairs;
 use crate::segment::{FIRST_CHUNK, LastChunk, MAGIC, Segment};
+use crate::shared_files::SharedFiles;
 use crate::staging::Staged;
 use crate::tracking::{State, Tracking};
 use crate::unwritten::Unwritten;
@@ -69,6 +70,7 @@ pub struct Stream {
     /// What waits for the disk, of all streams of the node.
     pub(crate) unwritten_bytes: Arc<AtomicUsize>,
     opened_files: Arc<OpenedFiles>,
+    pub(crate) shared_files: SharedFiles,
     pub(crate) repairs: Arc<Repairs>,
     /// The chunks of a catch-up in progress. It is locked before `writer`.
     pub(crate) staged: Mutex<Option<Staged>>,
@@ -239,6 +241,7 @@ impl Stream {
             files,
             unwritten_bytes,
             opened_files,
+            shared_files: SharedFiles::default(),
             repairs,
             staged: Mutex::default(),
             writer: Mutex::default(),

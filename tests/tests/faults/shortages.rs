@@ -223,6 +223,27 @@ fn clients_cannot_take_the_descriptors_that_the_log_needs() {
 }
 
 #[test]
+fn the_consumers_of_a_stream_segment_share_a_descriptor() {
+    const LIMIT: usize = 120;
+    let node = Node::start_as(Setup { open_files: Some(LIMIT as u64), ..Setup::config("") });
+    let (mut publisher, mut c) = (Wire::open(&node), Wire::open(&node));
+    let arguments = table([("x-queue-type", text("stream"))]);
+    publisher.call(queue_declare("s").with(|m| (m.durable, m.arguments) = (true, arguments)));
+    publisher.call(confirm::Select::default());
+    publisher.publish("", "s", "first");
+    is_confirmed(&mut publisher, 1);
+    let before = node.open_files();
+    c.call(qos(10));
+    for number in 0..2 * LIMIT {
+        c.call(consume("s", &number.to_string()).with(|m| m.arguments = table([("x-stream-offset", text("first"))])));
+        assert_eq!(c.delivery().text(), "first");
+    }
+    assert!(node.open_files() < before + 10, "{} descriptors after {before}", node.open_files());
+    publisher.publish("", "s", "second");
+    (0..2 * LIMIT).for_each(|_| assert_eq!(c.delivery().text(), "second"));
+}
+
+#[test]
 fn streams_close_their_files_when_descriptors_run_out_and_at_a_restart() {
     const LIMIT: u64 = 120;
     // Each segment has two files. A stream begins a segment for each message.
