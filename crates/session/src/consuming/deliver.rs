@@ -140,8 +140,10 @@ impl Consuming {
             );
             return Err(Refusal::new(ReplyCode::ResourceLocked, text, operation).into());
         }
-        let holder = self.channel(number)?.holder.map_or_else(|| self.new_consumer_number(operation), Ok)?;
-        let holder = mark_if_relay(cx, holder);
+        let holder = match self.channel(number)?.holder {
+            Some(holder) => holder,
+            None => mark_if_relay(cx, self.new_consumer_number(operation)?),
+        };
         self.channel(number)?.holder = Some(holder);
         let get = PendingGet {
             name: name.into(),
