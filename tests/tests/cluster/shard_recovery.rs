@@ -10,19 +10,22 @@ use crate::scaling::{
     publish_to_all, shards, start,
 };
 
-#[test]
-fn a_second_recovery_is_refused_while_the_founder_of_the_first_is_running() {
-    let Some(shim) = shim() else { return };
+const STANDBY: usize = 5;
+const RECOVER: [&str; 3] = ["recover_shard", "0", "--accept-loss"];
+
+/// Shard 0 has lost two of its voters, and a recovery would choose the standby, whose disk is frozen. Returns the voters, of which the last
+/// is running, and a node without a replica.
+fn lose_majority_beside_a_frozen_standby() -> Option<(Cluster, Vec<usize>, usize)> {
+    let shim = shim()?;
     let mut cluster = start(5, FACTOR_3);
     let placed = await_placement(cluster.node(0), "abcde", 3);
     let voters: Vec<usize> = names(&placed[0]["voters"]).into_iter().map(number_of).collect();
     let observer = (0..5).find(|node| !voters.contains(node)).expect("two nodes have no replica");
     // The metadata keeps its majority while the disk of a standby is frozen.
-    let standby = 5;
     join(&mut cluster, "f", "cluster.standby = true\n", 0);
-    cluster.stop(standby);
-    make_freezable(cluster.setup_mut(standby), shim);
-    cluster.start_one(standby);
+    cluster.stop(STANDBY);
+    make_freezable(cluster.setup_mut(STANDBY), shim);
+    cluster.start_one(STANDBY);
     // Only the standby has the message afterwards, so it becomes the founder.
     cluster.stop(voters[2]);
     publish_to_all(cluster.node(observer), QUEUES, "first");
@@ -33,19 +36,46 @@ fn a_second_recovery_is_refused_while_the_founder_of_the_first_is_running() {
     eventually("the standby has the newest replica", || {
         node.ctl_fails(&["recover_shard", "0"]).1.contains("The replica on node f")
     });
+    std::fs::write(freeze_file(cluster.setup(STANDBY)), "").expect("the directory exists");
+    Some((cluster, voters, observer))
+}
 
-    let file = freeze_file(cluster.setup(standby));
-    std::fs::write(&file, "").expect("the directory exists");
-    let command = ["recover_shard", "0", "--accept-loss"];
+#[test]
+fn a_second_recovery_is_refused_while_the_founder_of_the_first_is_running() {
+    let Some((mut cluster, voters, observer)) = lose_majority_beside_a_frozen_standby() else { return };
+    let (node, file) = (cluster.node(observer), freeze_file(cluster.setup(STANDBY)));
+    let replicas = shards(node)[0]["replicas"].clone();
     std::thread::scope(|scope| {
-        let first = scope.spawn(|| node.ctl_ok(&command));
-        eventually("the first recovery has begun", || shards(node)[0]["replicas"] != placed[0]["replicas"]);
-        let (_, refusal) = cluster.node(voters[2]).ctl_fails(&command);
+        let first = scope.spawn(|| node.ctl_ok(&RECOVER));
+        eventually("the first recovery has begun", || shards(node)[0]["replicas"] != replicas);
+        let (_, refusal) = cluster.node(voters[2]).ctl_fails(&RECOVER);
         std::fs::remove_file(&file).expect("the file exists");
         assert!(refusal.contains("node f") && refusal.contains("is about to lead it"), "{refusal}");
         let report = first.join().expect("the first command succeeds");
         assert!(report.contains("is available again") && report.contains("so keep it running"), "{report}");
     });
+    cluster.start_missing();
+    assert_all_have(cluster.node(observer), QUEUES, &["first"]);
+}
+
+#[test]
+fn a_shard_whose_founder_is_down_is_reported_although_its_former_voters_are_running() {
+    let Some((mut cluster, voters, observer)) = lose_majority_beside_a_frozen_standby() else { return };
+    let node = cluster.node(observer);
+    let replicas = shards(node)[0]["replicas"].clone();
+    node.ctl_fails(&[&RECOVER[..], &["--timeout", "10"]].concat());
+    eventually("the recovery has begun", || shards(node)[0]["replicas"] != replicas);
+    cluster.kill(STANDBY);
+    voters[..2].iter().for_each(|voter| cluster.begin_to_start(*voter));
+    eventually("the former voters are running", || cluster.status(observer).contains("Running Nodes\n\na\nb\nc\nd\ne\n"));
+    for number in [observer, voters[2]] {
+        eventually("the report names the founder and the remedy", || {
+            let problems = cluster.node(number).ctl_ok(&["problems"]);
+            problems.contains("voters (f) are down") && problems.contains("recover_shard 0")
+        });
+    }
+    eventually("the remedy works", || cluster.node(observer).ctl(&RECOVER).status.success());
+    std::fs::remove_file(freeze_file(cluster.setup(STANDBY))).expect("the file exists");
     cluster.start_missing();
     assert_all_have(cluster.node(observer), QUEUES, &["first"]);
 }

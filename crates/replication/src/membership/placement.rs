@@ -179,7 +179,12 @@ impl Membership {
         let Some(shard) = group_shard(group) else {
             return self.groups.view(group).map(|view| view.configuration).unwrap_or_default();
         };
-        self.groups.configuration(shard).unwrap_or_else(|| self.shard_map().assigned_voters(shard))
+        let map = self.shard_map();
+        // Until the founder of a recovery leads, replicas and announcements have the voters of the previous epoch.
+        if self.epoch(shard) > 0 && !map.founders(shard).is_empty() {
+            return Configuration::of_voters(map.founders(shard).iter().copied());
+        }
+        self.groups.configuration(shard).unwrap_or_else(|| map.assigned_voters(shard))
     }
 
     /// Whether this node is connected to the leader of a group, or to a majority of its voters.
