@@ -44,10 +44,15 @@ pub(crate) fn leader_of(shard: &Value) -> Option<usize> {
     shard["leader"].as_str().filter(|name| !name.is_empty()).map(number_of)
 }
 
+/// Returns the first listing in which `count` shards have a leader.
 #[track_caller]
-fn await_leaders(node: &Node, count: usize) {
-    let led = || shards(node).iter().filter(|shard| leader_of(shard).is_some()).count();
-    eventually("all shards have a leader", || led() == count);
+fn await_leaders(node: &Node, count: usize) -> Vec<Value> {
+    let mut all = Vec::new();
+    eventually("all shards have a leader", || {
+        all = shards(node);
+        all.iter().filter(|shard| leader_of(shard).is_some()).count() == count
+    });
+    all
 }
 
 /// Waits until an added shard takes queues. Its record then names no founders.
@@ -105,24 +110,27 @@ fn declare_balanced(client: &mut Wire, queues: usize) -> Vec<String> {
     names
 }
 
+/// Waits until the shards report `total` queues. Returns the number of queues in each shard.
+#[track_caller]
+fn await_queue_counts(node: &Node, total: usize) -> Vec<u64> {
+    let mut counts: Vec<u64> = Vec::new();
+    eventually("the shards report their queues", || {
+        counts = shards(node).iter().map(|shard| shard["queues"].as_u64().unwrap_or(0)).collect();
+        counts.iter().sum::<u64>() == total as u64
+    });
+    counts
+}
+
 /// Declares one queue on each shard. A new queue avoids a shard whose leader is changing, so that can take several attempts.
 #[track_caller]
 fn declare_on_every_shard(node: &Node) {
     let mut client = Wire::open(node);
-    let await_total = |total: usize| {
-        let mut counts = Vec::new();
-        eventually("the shards report their queues", || {
-            counts = shards(node).iter().map(|shard| shard["queues"].as_u64().unwrap_or(0)).collect();
-            counts.iter().sum::<u64>() == total as u64
-        });
-        counts
-    };
     eventually("each shard has one queue", || {
         let names = declare_balanced(&mut client, QUEUES);
-        let is_even = !await_total(QUEUES).contains(&0);
+        let is_even = !await_queue_counts(node, QUEUES).contains(&0);
         if !is_even {
             names.iter().for_each(|queue| _ = client.call(queue_delete(queue)));
-            await_total(0);
+            await_queue_counts(node, 0);
         }
         is_even
     });
@@ -1698,7 +1706,14 @@ fn a_restarted_node_does_not_forget_a_voter_of_a_lost_shard_whose_learner_runs()
 fn added_shards_take_queues_as_soon_as_their_leaders_are_listed() {
     const SHARDS: usize = 24;
     let cluster = start(3, &format!("cluster.shards = {SHARDS}\n"));
-    await_leaders(cluster.node(0), SHARDS);
-    publish_to_all(cluster.node(0), SHARDS, "first");
-    eventually("each shard has a queue", || shards(cluster.node(0)).iter().all(|shard| shard["queues"] == 1));
+    let node = cluster.node(0);
+    let before = await_leaders(node, SHARDS);
+    publish_to_all(node, SHARDS, "first");
+    let after = shards(node);
+    let counts = await_queue_counts(node, SHARDS);
+    for (number, (before, after)) in before.iter().zip(&after).enumerate() {
+        // A new queue avoids a shard whose leader is changing.
+        let has_changed = leader_of(before) != leader_of(after);
+        assert!(counts[number] > 0 || has_changed, "shard {number} has no queue: {counts:?}");
+    }
 }
