@@ -13,6 +13,8 @@ use warrenmq_tests::methods::{publish, queue_declare, table, text};
 use warrenmq_tests::power::skipped;
 use warrenmq_tests::{Node, Wire, With, eventually};
 
+use crate::scaling::declare_on_every_shard;
+
 const SHARDS: usize = 12;
 
 fn durable(name: &str, arguments: FieldTable) -> queue::Declare {
@@ -230,7 +232,7 @@ fn concurrent_transfers_do_not_undo_each_other() {
 #[test]
 fn a_transferred_leader_stays_until_a_rebalance() {
     let mut cluster = balanced_cluster("");
-    declare(cluster.node(0), "q", SHARDS, &balanced());
+    declare_on_every_shard(cluster.node(0));
     // The first elections can give each node four shards that are not its own. A rebalance waits for the assigned leaders.
     eventually("the leaders are the assigned ones", || cluster.node(0).ctl(&["rebalance", "all"]).status.success());
     let before = leaders(cluster.node(0));
@@ -261,7 +263,7 @@ fn rebalance_spreads_queues_by_count_and_by_publish_rate() {
     let cluster = balanced_cluster("");
     let node = cluster.node(0);
     // One queue per shard is balanced by count, so only the publish rate separates two queues of one node.
-    declare(node, "q", SHARDS, &balanced());
+    declare_on_every_shard(node);
     let mut busy: Vec<String> = Vec::new();
     eventually("a leads four queues", || {
         busy = leaders(node).into_iter().filter(|(_, leader)| leader == "a").map(|(queue, _)| queue).collect();

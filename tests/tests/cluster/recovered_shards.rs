@@ -18,7 +18,7 @@ use warrenmq_tests::{Node, Wire, With, eventually};
 
 use crate::bad_blocks::locate;
 use crate::catch_up_and_repair as backlog;
-use crate::scaling::{await_placement, join, names, number_of, publish_to_all, shards};
+use crate::scaling::{await_placement, declare_with_first_shard, join, names, number_of, publish_to_all, shards};
 
 const CONFIG: &str = "cluster.replication_factor = 3\ncluster.shards = 12\n";
 const SHARDS: usize = 12;
@@ -67,6 +67,7 @@ fn recover_after(cluster: &mut Cluster, voters: &[usize], prepare: impl FnOnce(&
         publish_to_all(node, SHARDS, body);
         publish_to_streams(node, body);
     };
+    declare_with_first_shard(cluster.node(observer));
     publish_to_all(cluster.node(observer), SHARDS, "consumed");
     let mut client = Wire::open(cluster.node(observer));
     publish(cluster.node(observer), "first");
@@ -218,6 +219,7 @@ fn a_recovery_invalidates_deduplication_keys_and_selections() {
         let listing = node.ctl_ok(&["-q", "browse_messages", queue, "generation", "--count", "1"]);
         listing.lines().last().expect("the queue has a message").to_owned()
     };
+    declare_with_first_shard(cluster.node(observer));
     publish_to_all(cluster.node(observer), SHARDS, "first");
     let mut client = Wire::open(cluster.node(observer));
     let arguments = table([("x-cache-size", 9.into())]);
@@ -293,6 +295,7 @@ fn a_former_replica_saves_a_message_that_was_corrupt_on_the_survivor() {
     let placed = await_placement(cluster.node(0), "abcde", 3);
     let voters: Vec<usize> = names(&placed[0]["voters"]).into_iter().map(number_of).collect();
     let observer = (0..5).find(|node| !voters.contains(node)).expect("two nodes have no replica");
+    declare_with_first_shard(cluster.node(observer));
     publish_to_all(cluster.node(observer), SHARDS, MARKED);
     // These move the marked messages from the log to segments.
     (0..4).for_each(|_| publish_to_all(cluster.node(observer), SHARDS, &"x".repeat(200_000)));
@@ -343,6 +346,7 @@ fn a_former_replica_that_repairs_itself_at_startup_keeps_the_messages_that_a_rec
     let placed = await_placement(cluster.node(0), "abcde", 3);
     let voters: Vec<usize> = names(&placed[0]["voters"]).into_iter().map(number_of).collect();
     let observer = (0..5).find(|node| !voters.contains(node)).expect("two nodes have no replica");
+    declare_with_first_shard(cluster.node(observer));
     publish_to_all(cluster.node(observer), SHARDS, "first");
     await_all_data(&cluster, observer, 5);
     cluster.stop(voters[2]);

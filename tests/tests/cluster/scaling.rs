@@ -121,19 +121,32 @@ fn await_queue_counts(node: &Node, total: usize) -> Vec<u64> {
     counts
 }
 
-/// Declares one queue on each shard. A new queue avoids a shard whose leader is changing, so that can take several attempts.
+/// Declares the queues `q0` to `q11` until their numbers per shard meet a condition. A new queue avoids a shard whose leader is changing,
+/// so that can take several attempts.
 #[track_caller]
-fn declare_on_every_shard(node: &Node) {
+fn declare_until(node: &Node, what: &str, condition: impl Fn(&[u64]) -> bool) {
     let mut client = Wire::open(node);
-    eventually("each shard has one queue", || {
+    eventually(what, || {
         let names = declare_balanced(&mut client, QUEUES);
-        let is_even = !await_queue_counts(node, QUEUES).contains(&0);
-        if !is_even {
+        let is_met = condition(&await_queue_counts(node, QUEUES));
+        if !is_met {
             names.iter().for_each(|queue| _ = client.call(queue_delete(queue)));
             await_queue_counts(node, 0);
         }
-        is_even
+        is_met
     });
+}
+
+/// Declares the queues `q0` to `q11`, one on each shard. The cluster must have no other queues.
+#[track_caller]
+pub(crate) fn declare_on_every_shard(node: &Node) {
+    declare_until(node, "each shard has one queue", |counts| !counts.contains(&0));
+}
+
+/// Declares the queues `q0` to `q11`, at least one of them on shard 0. The cluster must have no other queues.
+#[track_caller]
+pub(crate) fn declare_with_first_shard(node: &Node) {
+    declare_until(node, "shard 0 has a queue", |counts| counts[0] > 0);
 }
 
 /// Declares the queues `q0`, `q1` and so on, usually one per shard in a new cluster, and publishes `body` to each.
@@ -285,6 +298,7 @@ fn a_node_with_a_new_disk_has_all_data_only_when_the_lost_replicas_are_rebuilt()
 fn a_lost_shard_stays_local_and_its_former_replicas_are_fenced_after_its_recovery() {
     let mut cluster = start(5, FACTOR_3);
     let placed = await_placement(cluster.node(0), "abcde", 3);
+    declare_with_first_shard(cluster.node(0));
     publish_to_all(cluster.node(0), QUEUES, "first");
     let (_, refusal) = cluster.node(0).ctl_fails(&["recover_shard", "0", "--accept-loss"]);
     assert!(refusal.contains("needs no recovery"), "{refusal}");
@@ -789,6 +803,7 @@ fn assert_corrupt_copy_needs_accept_loss(cluster: &Cluster) {
 fn recovery_from_a_node_without_every_shard_names_the_missing_queues() {
     let mut cluster = start(4, FACTOR_3);
     await_placement(cluster.node(0), "abcd", 3);
+    declare_on_every_shard(cluster.node(0));
     publish_to_all(cluster.node(0), QUEUES, "first");
     eventually("a has its data", || cluster.status(0).matches("has all data").count() == 4);
     eventually("a has deleted the other shards", || cluster.node(0).log().matches("deleted a replica").count() >= 3);
