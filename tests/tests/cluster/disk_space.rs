@@ -14,6 +14,7 @@ use warrenmq_tests::{Node, Setup, Starting, Wire, With, eventually};
 
 use crate::catch_up_and_repair::{CONFIG, await_compaction, body, declare, files, flip, newest_log_file, scrub};
 use crate::one_history::last_words;
+use crate::placement::pin_leader;
 
 const TINY_LOG: &str = "message_log.file_size = 1MiB\nmessage_log.direct_io = false\ndisk_free_limit.absolute = 1MB\n\
                         max_message_size = 33554432\n";
@@ -361,6 +362,7 @@ fn a_message_for_which_the_followers_have_no_room_does_not_block_its_shard() {
         }
     });
     Wire::open(cluster.node(0)).call(queue_declare("queue").with(|m| m.durable = true));
+    pin_leader(&cluster, "queue", 0);
     let mut c = Wire::open(cluster.node(1));
     c.call(confirm::Select::default());
     c.publish("", "queue", vec![0; 25 << 20]);
@@ -439,6 +441,7 @@ fn a_purge_overtakes_entries_that_the_logs_of_a_majority_refuse() {
         }
     });
     Wire::open(cluster.node(0)).call(queue_declare("queue").with(|m| m.durable = true));
+    pin_leader(&cluster, "queue", 0);
     fill_one(cluster.node(0), "queue", 0..30, large_body);
     // The commits put all messages in flight before a node reports its full log.
     let mut publishers = [(); 16].map(|()| Wire::open(cluster.node(0)));

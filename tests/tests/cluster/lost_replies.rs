@@ -9,6 +9,7 @@ use warrenmq_tests::methods::{
 use warrenmq_tests::network::Network;
 use warrenmq_tests::{Node, Wire, With, eventually};
 
+use crate::placement::pin_leader;
 use crate::stale_decisions::Roles;
 
 fn declare(node: &Node, queue: &str) {
@@ -146,6 +147,7 @@ fn reject_after_partition<T>(
 ) -> (T, usize) {
     let Roles { owner, far, near } = Roles::of(cluster);
     declare(cluster.node(owner), "orders");
+    pin_leader(cluster, "orders", owner);
     let mut clients = [(); 2].map(|()| publish(cluster.node(near), "orders"));
     let arguments = table([("x-cache-size", AMQPValue::LongInt(9))]);
     clients[0].call(exchange_declare("once", "x-message-deduplication").with(|m| m.arguments = arguments));
@@ -246,6 +248,7 @@ fn a_dead_lettered_duplicate_outlives_its_rejected_original() {
     let cluster = Cluster::start_in(&network);
     let Roles { owner, far, near } = Roles::of(&cluster);
     declare(cluster.node(owner), "orders");
+    pin_leader(&cluster, "orders", owner);
     let [mut first, mut other] = [(); 2].map(|()| publish(cluster.node(near), "orders"));
     let arguments = table([("x-cache-size", AMQPValue::LongInt(9))]);
     other.call(exchange_declare("once", "x-message-deduplication").with(|m| m.arguments = arguments));
@@ -258,6 +261,7 @@ fn a_dead_lettered_duplicate_outlives_its_rejected_original() {
         ("x-message-ttl", AMQPValue::LongInt(0)),
     ]);
     other.call(queue_declare("source").with(|m| (m.durable, m.arguments) = (true, arguments)));
+    pin_leader(&cluster, "source", near);
 
     network.cut(near, owner);
     publish_with_key(&mut first);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use amq_protocol::protocol::{BasicProperties, confirm, queue};
 use amq_protocol::types::FieldTable;
 use serde_json::{Value, json};
-use warrenmq_tests::cluster::Cluster;
+use warrenmq_tests::cluster::{Cluster, NAMES};
 use warrenmq_tests::methods::{publish, queue_declare, table, text};
 use warrenmq_tests::power::skipped;
 use warrenmq_tests::{Node, Wire, With, eventually};
@@ -69,6 +69,14 @@ fn balanced_cluster(config: &str) -> Cluster {
     let cluster = Cluster::start_with(config);
     eventually("each node leads four shards", || cluster.status(0).matches("leads 4 durable shards").count() == 3);
     cluster
+}
+
+/// Makes a node the assigned leader of a queue's shard. The node that declares a queue can lead that shard only because it has won the first
+/// election, and the balancer then moves the shard within seconds.
+#[track_caller]
+pub(crate) fn pin_leader(cluster: &Cluster, queue: &str, number: usize) {
+    let command = ["transfer_leadership", queue, NAMES[number]];
+    eventually("the node leads the queue", || cluster.node(number).ctl(&command).status.success());
 }
 
 /// Publishes one confirmed message to each queue `qN`, and changes the metadata.

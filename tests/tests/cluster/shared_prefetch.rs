@@ -6,6 +6,8 @@ use warrenmq_tests::cluster::Cluster;
 use warrenmq_tests::methods::{ack, consume, qos, queue_bind, queue_declare, queue_delete, table, text};
 use warrenmq_tests::{Node, Wire, With, eventually};
 
+use crate::placement::pin_leader;
+
 const QUEUES: usize = 12;
 /// The surplus of one such message per queue exceeds a connection's delivery window.
 const BODY_BYTES: usize = 100_000;
@@ -150,6 +152,8 @@ fn a_full_channel_neither_drains_nor_loses_the_queue_of_a_consumer_without_ackno
     for queue in ["jobs", "events"] {
         admin.call(queue_declare(queue).with(|m| m.durable = true));
     }
+    // Only a leader on another node has messages in flight.
+    pin_leader(&cluster, "events", 0);
     let mut worker = Wire::open(cluster.node(1));
     worker.call(qos(1).with(|m| m.global = true));
     // This consumer gets its credit while the channel has room.

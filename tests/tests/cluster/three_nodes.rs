@@ -15,6 +15,8 @@ use warrenmq_tests::random::Random;
 use warrenmq_tests::wire::Payload;
 use warrenmq_tests::{Node, Setup, Wire, With, eventually};
 
+use crate::placement::pin_leader;
+
 /// Rounds of killing under load; `WARRENMQ_KILL_ROUNDS` asks for more.
 const KILL_ROUNDS: u64 = 6;
 
@@ -398,6 +400,8 @@ fn the_next_single_active_consumer_takes_over_when_the_node_of_the_first_is_kill
     let [mut first, mut next, mut c] = [0, 1, 2].map(|number| Wire::open(cluster.node(number)));
     let one = table([("x-single-active-consumer", true.into())]);
     c.call(queue_declare("q").with(|m| (m.durable, m.arguments) = (true, one)));
+    // A leader change can mark further messages as redelivered.
+    pin_leader(&cluster, "q", 2);
     for consumer in [&mut first, &mut next] {
         consumer.call(qos(2));
         consumer.call(consume("q", "tag"));
