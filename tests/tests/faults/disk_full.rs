@@ -504,6 +504,12 @@ fn publishers_of_all_nodes_are_held_up_until_no_disk_of_a_cluster_is_full() {
     for (node, queue) in cluster.nodes().iter().zip(queues) {
         drain(node, queue, 1, 10);
     }
+    // The first alarm has blocked the publishers, so that does not show that the second one is set.
+    for node in cluster.nodes() {
+        eventually("the second alarm is reported", || {
+            String::from_utf8_lossy(&node.ctl(&["alarms"]).stdout).contains("Free disk space alarm on node b")
+        });
+    }
     one.empty();
     publishers.iter_mut().for_each(Publisher::stays_blocked);
     other.empty();
