@@ -155,6 +155,8 @@ fn a_standby_that_has_created_the_cluster_does_not_count_towards_the_size_hint()
     eventually("the standby has created the cluster", || has_logged(0, "waiting until 2 nodes"));
     let member = begin(1);
     eventually("the standby has handed over the metadata", || has_logged(1, "is now the metadata leader"));
+    // A node can lead the metadata before it has completed its join.
+    eventually("the member waits", || member.ctl(&["check_running"]).1.contains("2 nodes must join"));
     for _ in 0..20 {
         let (_, answer) = member.ctl(&["check_running"]);
         assert!(answer.contains("2 nodes must join"), "{answer}");
