@@ -566,12 +566,18 @@ fn a_catch_up_from_a_corrupt_source_does_not_wait_for_a_replaced_disk() {
     assert!(problems.contains("may have lost messages"), "{problems}");
 }
 
+/// A node of a new cluster can be ready before it has connected to all others. `shrink` counts those as down.
+#[track_caller]
+fn shrink_new_node(node: &Node, name: &str) {
+    eventually("the node is shrunk", || node.ctl(&["shrink", name]).status.success());
+}
+
 #[test]
 fn a_receiver_that_cannot_read_its_segments_keeps_one_copy_and_is_replaced() {
     let Some(faults) = DiskFaults::new() else { return };
     let mut cluster = scaling::start(5, &format!("{CONFIG}{}", scaling::FACTOR_3));
     for name in ["d", "e"] {
-        cluster.node(0).ctl_ok(&["shrink", name]);
+        shrink_new_node(cluster.node(0), name);
     }
     cluster.stop(3);
     faults.attach(cluster.setup_mut(3));
@@ -607,7 +613,7 @@ fn the_copies_to_a_node_without_free_inodes_are_cancelled() {
         }
     });
     let node = cluster.node(0);
-    node.ctl_ok(&["shrink", "d"]);
+    shrink_new_node(node, "d");
     declare(node);
     fill(node, 0..COUNT);
     await_compaction(node);

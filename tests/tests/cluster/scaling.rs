@@ -411,8 +411,11 @@ fn a_shard_is_recovered_while_its_former_leader_and_a_non_voting_replica_run() {
     (0..4).filter(|node| ![leader, learner].contains(node)).for_each(|node| cluster.kill(node));
     let has_no_leader = |node| leader_of(&shards(cluster.node(node))[number]).is_none();
     eventually("neither node lists a leader", || has_no_leader(leader) && has_no_leader(learner));
-    let report = cluster.node(leader).ctl_ok(&["recover_shard", &number.to_string(), "--accept-loss"]);
-    assert!(report.contains("is available again"), "{report}");
+    // The command fails during a metadata election, and while a peer still reports a killed node as connected.
+    eventually("the shard is recovered", || {
+        let output = cluster.node(leader).ctl(&["recover_shard", &number.to_string(), "--accept-loss"]);
+        output.status.success() && String::from_utf8_lossy(&output.stdout).contains("is available again")
+    });
 }
 
 #[test]
