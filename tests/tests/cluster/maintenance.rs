@@ -213,11 +213,14 @@ fn each_node_knows_the_replicas_of_a_queue() {
     let cluster = Cluster::start();
     Wire::open(cluster.node(0)).call(queue_declare("q").with(|m| m.durable = true));
     for number in 0..3 {
-        let (code, said) =
-            tool(cluster.node(number), "rabbitmq-queues", &["-q", "quorum_status", "q", "--formatter", "csv"]);
-        let states: Vec<&str> = said.lines().skip(1).filter_map(|line| line.split(',').nth(1)).collect();
-        assert_eq!((code, states.len()), (0, 3), "{said}");
-        assert_eq!(states.iter().filter(|state| **state == "\"leader\"").count(), 1, "{said}");
+        // The command omits a node that responds late, and lists no leader during an election.
+        eventually("three replicas and one leader are listed", || {
+            let (code, said) =
+                tool(cluster.node(number), "rabbitmq-queues", &["-q", "quorum_status", "q", "--formatter", "csv"]);
+            assert_eq!(code, 0, "{said}");
+            let states: Vec<&str> = said.lines().skip(1).filter_map(|line| line.split(',').nth(1)).collect();
+            states.len() == 3 && states.iter().filter(|state| **state == "\"leader\"").count() == 1
+        });
     }
     let (code, said) = tool(cluster.node(1), "rabbitmq-queues", &["quorum_status", "none"]);
     assert!(code == 65 && said.contains("not_found"), "{said}");
@@ -250,12 +253,17 @@ fn checks_say_what_rabbitmqs_say() {
         (&["check_if_metadata_store_is_initialized"], "has completed its initialization"),
         (&["check_if_metadata_store_is_initialized_with_data"], "has completed its initialization and has data"),
         (&["node_health_check"], "Health check passed"),
-        (&["metadata_store_status"], "leader"),
         (&["await_online_nodes", "3"], "Will wait for at least 3 nodes"),
     ] {
         let (code, found) = tool(node, "rabbitmq-diagnostics", words);
         assert!(code == 0 && found.contains(said), "{words:?}: {code} {found}");
     }
+    // The command omits a node that responds late, and lists no leader during an election.
+    eventually("the metadata leader is listed", || {
+        let (code, found) = tool(node, "rabbitmq-diagnostics", &["metadata_store_status"]);
+        assert_eq!(code, 0, "{found}");
+        found.contains("leader")
+    });
     for (words, code, said) in [
         (&["check_protocol_listener", "mqtt"][..], 69, "Found listeners for the following protocols: amqp"),
         (&["await_online_nodes", "4", "-t", "0.1"], 70, "timed out while waiting. Not enough nodes joined"),

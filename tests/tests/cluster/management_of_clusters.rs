@@ -16,15 +16,16 @@ fn any_node_answers_for_all_also_while_one_is_away() {
     client.has_ready("q", 1);
     for node in cluster.nodes() {
         let http = Http::of(node);
-        assert_eq!(http.get("/api/queues?columns=name,messages"), json!([{"name": "q", "messages": 1}]));
-        assert_eq!(http.get("/api/connections").as_array().map(Vec::len), Some(1));
-        let nodes = http.get("/api/nodes");
-        let running = nodes
-            .as_array()
-            .expect("a list")
-            .iter()
-            .filter(|node| node["running"] == true && node["mem_used"].is_u64());
-        assert_eq!(running.count(), 3, "{nodes}");
+        // The API omits the data of a node or a shard that responds late.
+        eventually("the queue is listed", || {
+            http.get("/api/queues?columns=name,messages") == json!([{"name": "q", "messages": 1}])
+        });
+        eventually("the connection is listed", || http.get("/api/connections").as_array().map(Vec::len) == Some(1));
+        eventually("all nodes report their memory", || {
+            let nodes = http.get("/api/nodes");
+            let all = nodes.as_array().expect("a list").iter();
+            all.filter(|node| node["running"] == true && node["mem_used"].is_u64()).count() == 3
+        });
     }
     drop(client);
     cluster.kill(2);

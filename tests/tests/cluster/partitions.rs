@@ -9,7 +9,7 @@ use warrenmq_tests::load::Books;
 use warrenmq_tests::methods::{ack, consume, publish, qos, queue_declare, queue_delete, queue_purge};
 use warrenmq_tests::network::Network;
 use warrenmq_tests::random::{Random, number_from};
-use warrenmq_tests::{Wire, With};
+use warrenmq_tests::{Wire, With, eventually};
 
 use crate::stale_decisions::Roles;
 
@@ -92,8 +92,10 @@ fn clients_are_served_where_a_node_reaches_all_but_the_leader_of_a_queue() {
             c.all_confirmed(11..=20);
         }
         far.call(durable(&format!("new{number}")));
-        let status = cluster.node(other).ctl_ok(&["quorum_status", &queue]);
-        assert!(status.contains("leader"), "the third node leads, and says so: {status}");
+        // The command omits a node that responds late.
+        eventually("a reachable node is listed as the leader", || {
+            cluster.node(other).ctl_ok(&["quorum_status", &queue]).contains("leader")
+        });
         network.heal();
         cluster.is_whole();
         let mut c = Wire::open(cluster.node(other));
