@@ -48,9 +48,10 @@ fn any_node_shows_and_moves_messages_and_none_is_lost_with_the_queues_leader() {
     });
     cluster.kill(0);
     eventually("the action ends", || http.get("/api/message-actions")[0]["state"] == "done");
-    let problems = http.get("/api/problems");
     let is_down = |problem: &serde_json::Value| problem["kind"] == "node_down";
-    assert!(problems.as_array().expect("a list").iter().any(is_down), "{problems}");
+    eventually("the node is reported as down", || {
+        http.get("/api/problems").as_array().expect("a list").iter().any(is_down)
+    });
     let mut client = Wire::open(cluster.node(2));
     let mut seen = vec![0; MESSAGES];
     for queue in ["from", "to"] {

@@ -358,7 +358,8 @@ fn corrupt_and_missing_chunks_are_fetched_from_other_nodes() {
     fs::remove_file(&segments(cluster.node(0))[3]).expect("it exists");
     for node in cluster.nodes() {
         assert!(copy(node, "s", 600).values().eq(&confirmed));
-        assert!(node.log().contains("repaired corrupt or missing stream chunks"), "{}", node.log());
+        // A consumer can read the repaired chunks before the node has logged the repair.
+        eventually("the repair is logged", || node.log().contains("repaired corrupt or missing stream chunks"));
     }
 }
 
