@@ -18,7 +18,7 @@ const INDEX: &str = "index";
 const START: &str = "start";
 
 /// Names a segment of a stream.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Name {
     pub(crate) generation: u64,
     pub(crate) first_offset: u64,

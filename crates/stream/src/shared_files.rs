@@ -7,11 +7,12 @@ use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use storage::{File, TolerantReader};
 
-use crate::files::Files;
+use crate::files::{Files, Name};
 use crate::segment::Segment;
 
-/// The device and inode numbers of a file. No other file gets them while it is open.
-type FileId = (u64, u64);
+/// A segment, and the device and inode numbers of its file. The numbers alone are not enough, because retention can delete a segment
+/// at any time, and a new one can then get them.
+type FileId = (Name, (u64, u64));
 
 /// The segment files that the readers of one stream have open. A file closes with its last reader.
 #[derive(Default)]
@@ -21,7 +22,7 @@ impl SharedFiles {
     /// As [`Files::read_segment`]. It never returns a file that was replaced or deleted before the call.
     pub(crate) fn read_segment(&self, files: &Files, segment: &Segment) -> io::Result<TolerantReader> {
         let path = files.segment(segment.name);
-        let current_id = || files.fs.inode(&path).ok().map(|inode| inode.id);
+        let current_id = || files.fs.inode(&path).ok().map(|inode| (segment.name, inode.id));
         let Some(id) = current_id() else { return files.read_segment(segment) };
         if let Some(file) = self.0.lock().get(&id).and_then(Weak::upgrade) {
             return Ok(TolerantReader::new(file, &path));

@@ -67,7 +67,9 @@ fn a_shard_whose_founder_is_down_is_reported_although_its_former_voters_are_runn
     eventually("the recovery has begun", || shards(node)[0]["replicas"] != replicas);
     cluster.kill(STANDBY);
     voters[..2].iter().for_each(|voter| cluster.begin_to_start(*voter));
-    eventually("the former voters are running", || cluster.status(observer).contains("Running Nodes\n\na\nb\nc\nd\ne\n"));
+    eventually("the former voters are running", || {
+        cluster.status(observer).contains("Running Nodes\n\na\nb\nc\nd\ne\n")
+    });
     for number in [observer, voters[2]] {
         eventually("the report names the founder and the remedy", || {
             let problems = cluster.node(number).ctl_ok(&["problems"]);
