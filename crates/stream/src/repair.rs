@@ -85,7 +85,7 @@ pub struct Defect {
 pub enum Patched {
     /// The defect is repaired.
     Completely,
-    /// Some chunks were written, and the defect continues here.
+    /// Some chunks were written or a bad block was found, and the defect continues here.
     UpTo(Defect),
     /// The bytes do not contain a chunk that fits.
     Nothing,
@@ -354,9 +354,11 @@ impl Stream {
                 break Patched::Completely;
             }
             let local = local.map(|(header, _)| header);
-            // A write may not fix a bad block. The next attempt replaces the file.
-            if let Some(error) = reader.bad_block() {
-                return Err(io::Error::other(error));
+            // A write may not fix a bad block, so the file must be replaced. The search for the defect may not have read this far.
+            match reader.bad_block() {
+                Some(error) if defect.is_unreadable => return Err(io::Error::other(error)),
+                Some(_) => break Patched::UpTo(Defect { is_unreadable: true, ..at }),
+                None => {}
             }
             if at.offset >= measured_until {
                 space = None;

@@ -478,6 +478,24 @@ fn a_stream_consumer_waits_for_replicas_that_respond_but_cannot_read_their_chunk
 }
 
 #[test]
+fn a_corrupt_stream_chunk_before_a_bad_block_is_repaired() {
+    let Some(mut faults) = DiskFaults::new() else { return };
+    let cluster = Cluster::start_as(CONFIG, |_, setup| faults.attach(setup));
+    declare(cluster.node(0));
+    // Each message is a chunk. The pairs have different distances from the index entry at which the search for a defect starts.
+    (0..60).for_each(|number| fill(cluster.node(0), number..number + 1));
+    cluster.is_whole();
+    let place = |number| locate(&cluster.node(0).data_dir().join("streams"), ".segment", number);
+    for (number, first) in [5, 18, 31, 44].into_iter().enumerate() {
+        let ((path, offset), bad) = (place(first), place(first + 2));
+        flip(&path, offset);
+        faults.add_bad_block(&bad.0, bad.1);
+        assert_has_all(cluster.node(0), "stream", 60);
+        assert!(scrub(cluster.node(0)).contains("Not repaired: 0"), "pair {number}");
+    }
+}
+
+#[test]
 fn a_stream_repair_keeps_a_chunk_that_no_node_can_read_at_present() {
     let Some(mut faults) = DiskFaults::new() else { return };
     let cluster = cluster(&faults);
