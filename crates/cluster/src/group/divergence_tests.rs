@@ -204,3 +204,22 @@ fn a_compacted_entry_is_compared_with_the_term_before_a_later_term_start() {
         assert_eq!(member.group.may_have(Position { index: 11, min_term: term, max_term: term }), may_have);
     }
 }
+
+#[test]
+fn a_member_that_has_kept_running_skips_terms_once_after_the_restart_of_a_peer() {
+    let mut member = Member::open(FOLLOWER, 10, false);
+    (member.group.inherited, member.group.follows_restart) = (None, false);
+    let mut step_of_next_term = |has_peer_restarted| {
+        if has_peer_restarted {
+            member.group.peer_restarted();
+        }
+        let before = member.group.term();
+        member.group.raft.raft.become_candidate();
+        member.group.after_raft();
+        member.group.term() - before
+    };
+    assert_eq!(
+        [false, true, false].map(|has_peer_restarted| step_of_next_term(has_peer_restarted) > 1),
+        [false, true, false]
+    );
+}

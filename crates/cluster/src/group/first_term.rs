@@ -1,4 +1,4 @@
-//! Chooses the term of the first election after a start, when the member may run on a restored disk.
+//! Chooses the term of the first election after the start of a member, which may run on a restored disk.
 //!
 //! Such a member has forgotten a part of the group's history, and an absent member can still have that part. Raft compares logs by term,
 //! so the new term must differ from all forgotten ones. It should also exceed them, or the absent member's log looks more current.
@@ -38,15 +38,16 @@ impl Group {
         self.time_ms = time_ms;
     }
 
-    /// Moves a new candidacy to a later term, unless a leader has confirmed this member's log since the start.
+    /// Moves a new candidacy to a later term if this member or one of its voters may have forgotten terms.
     pub(super) fn skip_terms(&mut self) {
         let (last_term, ..) = self.last_raft_state;
         let term = self.term();
-        if self.raft.raft.state != StateRole::Candidate || term == last_term || self.is_history_confirmed() {
+        let is_new_candidacy = self.raft.raft.state == StateRole::Candidate && term != last_term;
+        if !is_new_candidacy || !self.follows_restart && self.is_history_confirmed() {
             return;
         }
         // With a random number for each failed election, the term would outrun the time.
-        let random = if std::mem::replace(&mut self.has_skipped_terms, true) { 0 } else { self.next_random() };
+        let random = if std::mem::take(&mut self.follows_restart) { self.next_random() } else { 0 };
         let later_term = skipped_term(term, self.time_ms, random);
         let raft = &mut self.raft.raft;
         raft.term = later_term;

@@ -170,8 +170,8 @@ pub(crate) struct Group {
     random_count: u64,
     /// See [`crate::Node::set_time`].
     time_ms: u64,
-    /// Whether a candidacy since the start has skipped a random number of terms.
-    has_skipped_terms: bool,
+    /// This node or a peer has restarted since this member's last candidacy, and may have forgotten a vote.
+    follows_restart: bool,
     /// The term, role, leader and vote after the last call into Raft, to detect a change.
     last_raft_state: (u64, StateRole, u64, u64),
     /// The counters for the metrics.

@@ -187,7 +187,7 @@ impl Group {
             campaigns_left: 0,
             random_count: 0,
             time_ms: 0,
-            has_skipped_terms: false,
+            follows_restart: !is_new,
             last_raft_state: (0, StateRole::Follower, INVALID_ID, INVALID_ID),
             counts: GroupCounts::default(),
             election_timeout: 0,

@@ -64,6 +64,7 @@ impl Superseded {
 impl Group {
     /// A peer has restarted while this member kept running.
     pub(crate) fn peer_restarted(&mut self) {
+        self.follows_restart = true;
         // The saved range must not grow while it is being written.
         if self.superseded.state == State::Saving {
             return;
