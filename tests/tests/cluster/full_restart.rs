@@ -216,12 +216,25 @@ fn a_node_that_has_met_the_restored_nodes_does_not_reuse_its_segments() {
 }
 
 #[test]
+fn a_late_node_stops_under_a_leader_that_has_received_the_restored_history_as_a_snapshot() {
+    let config = format!("{CONFIG}cluster.full_restart_timeout = 500\nlog.file = node.log\n");
+    let mut cluster = Cluster::start_with(&config);
+    restore_majority(&mut cluster, |cluster| cluster.kill(0));
+    (0..3).for_each(|_| publish_and_compact(&cluster, "y", &[1, 2]));
+    join(&mut cluster, "d", &config, 1);
+    eventually("the new node leads", || cluster.node(1).ctl(&["transfer_leadership", "q", "d"]).status.success());
+    let late = Starting::begin(cluster.setup(0).clone());
+    await_log(&cluster, 0, "diverges");
+    drop(late.end());
+}
+
+#[test]
 fn a_late_node_that_has_made_a_catch_up_does_not_replace_the_messages_of_a_restored_majority() {
     let Some(clock) = FakeClock::new() else { return };
     let config = format!("{CONFIG}cluster.full_restart_timeout = 500\nlog.file = node.log\n");
     let mut cluster = Cluster::start_as(&config, |_, setup| clock.install(setup));
     restore_majority(&mut cluster, |cluster| {
-        // Node 0 misses these elections, and the catch-up does not tell it where their terms began.
+        // Node 0 misses these elections.
         cluster.kill(0);
         for _ in 0..3 {
             (1..3).for_each(|number| cluster.kill(number));

@@ -223,3 +223,28 @@ fn a_member_that_has_kept_running_skips_terms_once_after_the_restart_of_a_peer()
         [false, true, false]
     );
 }
+
+#[test]
+fn the_start_of_another_history_outlasts_many_elections_and_a_catch_up() {
+    const LEADER_TERM: u64 = 1000;
+    let mut leader = Member::open(LEADER, 500, true);
+    // The restored nodes skipped to term 700 at index 11, and then held 200 ordinary elections.
+    for number in 0..=200 {
+        let (term, previous_term) = (Term(700 + number), Term(if number == 0 { 1 } else { 699 + number }));
+        leader.group.add_term_start(TermStart { index: Index(11 + number), term, previous_term });
+    }
+    assert_eq!(leader.group.term_starts().len(), 65);
+    let probes = |sender: &Member, to| {
+        let snapshot = Message { term: LEADER_TERM, ..message(MessageType::MsgSnapshot, LEADER, to) };
+        Vec::from_iter(sender.group.probes_before(&snapshot))
+    };
+    let mut newcomer = Member::open(3, 10, false);
+    newcomer.receive(probes(&leader, 3));
+    let snapshot = SnapshotId { index: Index(500), term: Term(900), maker: id(LEADER) };
+    assert!(newcomer.group.install(snapshot, LEADER_TERM, make_snapshot(500, 900, &voters(), 1)));
+    assert_eq!(newcomer.group.term_starts(), leader.group.term_starts());
+
+    let mut late = Member::open(FOLLOWER, 40, false);
+    late.receive(probes(&newcomer, FOLLOWER));
+    assert!(late.has_diverged());
+}

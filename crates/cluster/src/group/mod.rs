@@ -31,6 +31,7 @@ mod resend;
 mod rewrite;
 mod snapshots;
 mod superseded;
+mod term_starts;
 mod turn;
 mod uncommitted;
 mod withdrawal;
@@ -65,7 +66,7 @@ pub use open::{FIRST_INDEX, GroupStart, stored_members};
 pub use position::{Position, StoredEnd};
 pub use replica_log::Fetch;
 pub(crate) use snapshots::{configured_at, make as make_snapshot};
-pub use superseded::TermStart;
+pub use term_starts::TermStart;
 
 use append_batching::AppendBatcher;
 use catch_up::CatchUp;
@@ -197,8 +198,9 @@ pub(crate) struct Group {
     assigned_replicas: Option<AssignedReplicas>,
     /// Delays the replacement of entries from before a restart until the application has saved them.
     superseded: superseded::Superseded,
-    /// Where the terms began that were elected while a member was absent, oldest first.
+    /// Where the terms of this log began, oldest first.
     term_starts: Vec<TermStart>,
+    offered_term_starts: term_starts::OfferedTermStarts,
     /// The appends that were in flight at the last tick, or were sent since.
     sent_appends: Vec<in_flight::SentAppend>,
     /// Whether this member still lacks the entries that it missed while it was away.
@@ -392,6 +394,9 @@ impl Group {
         }
         if let Err(fault) = self.check_history(&message) {
             return self.fail(fault, out);
+        }
+        if kind == MessageType::MsgAppend {
+            self.note_probe(&message);
         }
         if self.probe_diverged_follower(&message) {
             return;

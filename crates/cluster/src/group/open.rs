@@ -202,6 +202,7 @@ impl Group {
             assigned_replicas: None,
             superseded: super::superseded::Superseded::default(),
             term_starts: Vec::new(),
+            offered_term_starts: super::term_starts::OfferedTermStarts::default(),
             sent_appends: Vec::new(),
             catch_up: super::CatchUp::Unknown,
             leader_commit: 0,

@@ -57,7 +57,11 @@ impl Group {
         }
         let _ = self.raft.step(message);
         self.after_raft();
-        self.raft.snap().is_some_and(|pending| pending.get_metadata().index == snapshot.index.0)
+        let is_taken = self.raft.snap().is_some_and(|pending| pending.get_metadata().index == snapshot.index.0);
+        if is_taken {
+            self.adopt_term_starts(snapshot.index);
+        }
+        is_taken
     }
 
     /// Asks followers whether they are there: a link is up again.
