@@ -665,6 +665,32 @@ fn a_node_that_is_restored_from_before_the_others_joined_stops_and_they_continue
 }
 
 #[test]
+fn old_copies_of_removed_nodes_do_not_stop_the_remaining_node() {
+    let (mut cluster, proxies) = Cluster::start_with_proxies("cluster.full_restart_timeout = 500\n", |_| {});
+    fill(cluster.node(0), 1);
+    cluster.is_whole();
+    let copies = tempfile::tempdir().expect("a temporary directory");
+    let copy_of = |number: usize| copies.path().join(number.to_string());
+    for number in [1, 2] {
+        cluster.node(number).freeze_while(|| copy(&data_dir(&cluster, number), &copy_of(number)));
+    }
+    for number in [1, 2] {
+        cluster.node(number).ctl_ok(&["stop_app"]);
+        eventually("the node has left", || cluster.node(number).ctl(&["reset"]).status.success());
+        cluster.lose_disk(number);
+        copy(&copy_of(number), &data_dir(&cluster, number));
+        proxies.sever(0, number);
+    }
+    fill(cluster.node(0), 10);
+    cluster.start_missing();
+    proxies.unblock(&[(0, 1), (1, 0), (0, 2), (2, 0)]);
+    for number in [1, 2] {
+        eventually("the copy is dismissed", || data_dir(&cluster, number).join("dismissed").exists());
+    }
+    Wire::open(cluster.node(0)).has_ready("q", 11);
+}
+
+#[test]
 fn a_renamed_copy_of_a_running_node_stops() {
     let mut cluster = Cluster::start();
     cluster.is_whole();

@@ -382,13 +382,16 @@ impl Membership {
         (!self.formation.is_forming()).then(|| announced == self.formation.cluster_id())
     }
 
+    /// Whether a removed node can still be in a group.
+    fn is_needed(&self, member: MemberId) -> bool {
+        let metadata = self.configuration(durable::METADATA);
+        metadata.is_empty() || metadata.contains(member) || self.may_be_in_shard(&self.shard_map(), member)
+    }
+
     /// Notifies a node of its removal from the cluster, unless a group still needs it.
     pub fn dismiss(&self, member: MemberId) {
-        let metadata = self.configuration(durable::METADATA);
-        let is_needed =
-            metadata.is_empty() || metadata.contains(member) || self.may_be_in_shard(&self.shard_map(), member);
         // A removed member may have been recovered as another cluster.
-        if !is_needed && self.is_in_same_cluster(member) != Some(false) {
+        if !self.is_needed(member) && self.is_in_same_cluster(member) != Some(false) {
             self.peers.send(member, &NodeMessage::Forgotten);
         }
     }

@@ -318,6 +318,15 @@ impl Peers {
         self.update_common_level();
     }
 
+    /// Whether a node was removed, and no group needs it any more.
+    pub(crate) fn is_released(&self, node: MemberId) -> bool {
+        self.members.read().released.contains(&node)
+    }
+
+    pub(crate) fn set_released(&self, nodes: BTreeSet<MemberId>) {
+        self.members.write().released = nodes;
+    }
+
     pub(crate) fn set_leaving(&self, leaving: &BTreeSet<u64>) {
         let is_changed = self.members.write().set_leaving(leaving);
         if is_changed {
