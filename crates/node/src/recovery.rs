@@ -69,7 +69,9 @@ pub fn newer_nodes<'a>(
     metadata_end: (u64, u64),
     removed: &[MemberId],
 ) -> Vec<&'a RunningNode> {
-    let is_newer = |node: &RunningNode| node.metadata_end.is_none_or(|end| end > metadata_end);
+    // A copy that has run beside other copies has a later term than the cluster, so a longer log counts too.
+    let is_newer =
+        |node: &RunningNode| node.metadata_end.is_none_or(|end| end > metadata_end || end.1 > metadata_end.1);
     running.iter().filter(|node| node.has_data && !removed.contains(&node.id) && is_newer(node)).collect()
 }
 
