@@ -511,9 +511,13 @@ impl Supervisor {
         Ok(Done::Now)
     }
 
-    /// Waits until the earlier commands have released the state.
+    /// Waits until no other command has the state or waits for it. With a place in the lock's queue, the caller would wait for later
+    /// commands again when it takes the lock.
     pub(crate) async fn wait_for_other_commands(&self) {
-        drop(self.state.lock().await);
+        const POLL_INTERVAL: Duration = Duration::from_millis(10);
+        while self.state.try_lock().is_err() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Locks the state for a command that can delete data. The node counts as running between two brokers of a repair or a restart.
