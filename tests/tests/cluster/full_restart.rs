@@ -217,12 +217,15 @@ fn a_node_that_has_met_the_restored_nodes_does_not_reuse_its_segments() {
 
 #[test]
 fn a_late_node_stops_under_a_leader_that_has_received_the_restored_history_as_a_snapshot() {
-    let config = format!("{CONFIG}cluster.full_restart_timeout = 500\nlog.file = node.log\n");
+    // The new node gets a vote when node 0 counts as lost.
+    let config =
+        format!("{CONFIG}cluster.full_restart_timeout = 500\ncluster.lost_after = 4000\nlog.file = node.log\n");
     let mut cluster = Cluster::start_with(&config);
     restore_majority(&mut cluster, |cluster| cluster.kill(0));
     (0..3).for_each(|_| publish_and_compact(&cluster, "y", &[1, 2]));
-    join(&mut cluster, "d", &config, 1);
-    eventually("the new node leads", || cluster.node(1).ctl(&["transfer_leadership", "q", "d"]).status.success());
+    join(&mut cluster, "d@localhost", &config, 1);
+    let transfer = ["transfer_leadership", "q", "d@localhost"];
+    eventually("the new node leads", || cluster.node(3).ctl(&transfer).status.success());
     let late = Starting::begin(cluster.setup(0).clone());
     await_log(&cluster, 0, "diverges");
     drop(late.end());

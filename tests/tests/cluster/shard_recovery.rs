@@ -73,7 +73,7 @@ fn a_shard_whose_founder_is_down_is_reported_although_its_former_voters_are_runn
     for number in [observer, voters[2]] {
         eventually("the report names the founder and the remedy", || {
             let problems = cluster.node(number).ctl_ok(&["problems"]);
-            problems.contains("voters (f) are down") && problems.contains("recover_shard 0")
+            problems.contains("Most of its voters (f") && problems.contains("recover_shard 0")
         });
     }
     eventually("the remedy works", || cluster.node(observer).ctl(&RECOVER).status.success());
