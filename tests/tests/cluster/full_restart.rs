@@ -13,7 +13,7 @@ use warrenmq_tests::node::binary;
 use warrenmq_tests::{Node, Starting, Wire, With, eventually};
 
 use crate::catch_up_and_repair::{CONFIG, await_compaction, files, flip, newest_log_file};
-use crate::one_history::copy;
+use crate::one_history::{copy, last_words};
 use crate::scaling::join;
 
 /// No test lasts this long.
@@ -218,17 +218,18 @@ fn a_node_that_has_met_the_restored_nodes_does_not_reuse_its_segments() {
 #[test]
 fn a_late_node_stops_under_a_leader_that_has_received_the_restored_history_as_a_snapshot() {
     // The new node gets a vote when node 0 counts as lost.
-    let config =
-        format!("{CONFIG}cluster.full_restart_timeout = 500\ncluster.lost_after = 4000\nlog.file = node.log\n");
+    let config = format!("{CONFIG}cluster.full_restart_timeout = 500\ncluster.lost_after = 4000\n");
     let mut cluster = Cluster::start_with(&config);
     restore_majority(&mut cluster, |cluster| cluster.kill(0));
     (0..3).for_each(|_| publish_and_compact(&cluster, "y", &[1, 2]));
     join(&mut cluster, "d@localhost", &config, 1);
     let transfer = ["transfer_leadership", "q", "d@localhost"];
     eventually("the new node leads", || cluster.node(3).ctl(&transfer).status.success());
-    let late = Starting::begin(cluster.setup(0).clone());
-    await_log(&cluster, 0, "diverges");
-    drop(late.end());
+    // A supervisor restarts the node while the leader still offers the same snapshot.
+    for start in 0..6 {
+        let log = last_words(cluster.setup(0));
+        assert!(log.contains("diverges"), "start {start}: {log}");
+    }
 }
 
 #[test]

@@ -234,17 +234,13 @@ fn the_start_of_another_history_outlasts_many_elections_and_a_catch_up() {
         leader.group.add_term_start(TermStart { index: Index(11 + number), term, previous_term });
     }
     assert_eq!(leader.group.term_starts().len(), 65);
-    let probes = |sender: &Member, to| {
-        let snapshot = Message { term: LEADER_TERM, ..message(MessageType::MsgSnapshot, LEADER, to) };
-        Vec::from_iter(sender.group.probes_before(&snapshot))
-    };
     let mut newcomer = Member::open(3, 10, false);
-    newcomer.receive(probes(&leader, 3));
+    newcomer.receive(leader.group.probes(id(3), LEADER_TERM));
     let snapshot = SnapshotId { index: Index(500), term: Term(900), maker: id(LEADER) };
     assert!(newcomer.group.install(snapshot, LEADER_TERM, make_snapshot(500, 900, &voters(), 1)));
     assert_eq!(newcomer.group.term_starts(), leader.group.term_starts());
 
     let mut late = Member::open(FOLLOWER, 40, false);
-    late.receive(probes(&newcomer, FOLLOWER));
+    late.receive(newcomer.group.probes(id(FOLLOWER), LEADER_TERM));
     assert!(late.has_diverged());
 }

@@ -1,12 +1,13 @@
 //! Records where the terms of a log began, so that two logs can be compared after their entries were compacted.
 //!
-//! A leader sends these positions as empty appends before each snapshot. The recipient compares them with its log, and takes them over
+//! A leader sends these positions as empty appends before each offer of a snapshot. The recipient compares them with its log, and takes them over
 //! with the snapshot.
 
 use raft::eraftpb::{Message, MessageType};
 use storage::{Index, Term};
 
 use super::Group;
+use crate::member::MemberId;
 
 /// A group remembers this many of its latest term starts. A member that has missed them all reports every entry that it does not know
 /// to be committed.
@@ -86,18 +87,19 @@ impl Group {
         starts.into_iter().rev().for_each(|start| self.add_term_start(start));
     }
 
-    /// The empty appends that precede a snapshot. They name each term start and the entry before it.
-    pub(super) fn probes_before(&self, snapshot: &Message) -> impl Iterator<Item = Message> {
+    /// The empty appends that precede an offer of a snapshot in this term. They name each term start and the entry before it.
+    pub(crate) fn probes(&self, to: MemberId, term: u64) -> Vec<Message> {
         let entries = self.term_starts.iter().flat_map(|start| {
             [(start.index.0.saturating_sub(1), start.previous_term.0), (start.index.0, start.term.0)]
         });
-        entries.filter(|(_, term)| *term > 0).map(|entry| {
+        let probes = entries.filter(|(_, term)| *term > 0).map(|entry| {
             let mut probe = Message::default();
             probe.set_msg_type(MessageType::MsgAppend);
-            (probe.from, probe.to, probe.term) = (snapshot.from, snapshot.to, snapshot.term);
+            (probe.from, probe.to, probe.term) = (self.me.raw(), to.raw(), term);
             (probe.index, probe.log_term) = entry;
             probe
-        })
+        });
+        probes.collect()
     }
 
     /// Collects the term starts that a leader's empty appends reveal. Two consecutive entries with different terms are one.

@@ -296,7 +296,6 @@ impl Group {
                     continue;
                 }
                 MessageType::MsgTimeoutNow => self.timeout_now_sent = true,
-                MessageType::MsgSnapshot => out.messages.extend(self.probes_before(&message)),
                 _ => {}
             }
             out.messages.push(message);

@@ -448,6 +448,9 @@ impl Node {
 
     fn send_offer(&mut self, group: GroupId, to: MemberId) {
         let Some(sending) = self.transfers.sending.get(&(group, to)) else { return };
+        // A repeated offer needs them too, because the receiver can have restarted.
+        let probes = self.groups.get(&group).map(|it| it.lock().probes(to, sending.term)).unwrap_or_default();
+        self.outputs.sends.extend(self.peers.encode(group, &probes));
         let message = SnapshotMessage::Offer {
             snapshot: sending.snapshot,
             term: sending.term,
