@@ -487,8 +487,9 @@ mod tests {
                     RunningNode { id, name: "t".into(), has_data: true, unlisted: unlisted.clone(), metadata_end };
                 check(&copy, &[node]).is_err()
             };
-            assert_eq!([Some((2, 19)), Some((2, 20)), Some((1, 30))].map(is_refused), [false; 3]);
-            assert_eq!([Some((2, 21)), Some((3, 10)), None].map(is_refused), [true; 3]);
+            assert_eq!([Some((2, 19)), Some((2, 20)), Some((1, 20))].map(is_refused), [false; 3]);
+            // The copy can have its later term from a restore drill.
+            assert_eq!([Some((2, 21)), Some((3, 10)), Some((1, 30)), None].map(is_refused), [true; 4]);
         }
     }
 
