@@ -666,6 +666,16 @@ fn a_node_that_is_restored_from_before_the_others_joined_stops_and_they_continue
 
 #[test]
 fn old_copies_of_removed_nodes_do_not_stop_the_remaining_node() {
+    assert_copies_of_removed_nodes_are_dismissed(false);
+}
+
+#[test]
+fn old_copies_of_removed_nodes_do_not_stop_a_node_that_starts_after_a_crash() {
+    assert_copies_of_removed_nodes_are_dismissed(true);
+}
+
+/// The copies elect a leader before they reach node 0. With `crashes`, that node is down meanwhile.
+fn assert_copies_of_removed_nodes_are_dismissed(crashes: bool) {
     let (mut cluster, proxies) = Cluster::start_with_proxies("cluster.full_restart_timeout = 500\n", |_| {});
     fill(cluster.node(0), 1);
     cluster.is_whole();
@@ -682,8 +692,13 @@ fn old_copies_of_removed_nodes_do_not_stop_the_remaining_node() {
         proxies.sever(0, number);
     }
     fill(cluster.node(0), 10);
-    cluster.start_missing();
+    if crashes {
+        cluster.kill(0);
+    }
+    cluster.begin_to_start(1);
+    [2, 1].into_iter().for_each(|number| cluster.start_one(number));
     proxies.unblock(&[(0, 1), (1, 0), (0, 2), (2, 0)]);
+    cluster.start_missing();
     for number in [1, 2] {
         eventually("the copy is dismissed", || data_dir(&cluster, number).join("dismissed").exists());
     }

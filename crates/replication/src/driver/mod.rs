@@ -218,8 +218,7 @@ impl Driver {
         let message = cluster::wire::decode(bytes, from, peers.me()).ok()?;
         // Metadata progress is a user message in the control class.
         if class != Class::User && !matches!(message, PeerMessage::User(_)) {
-            // Old copies of removed nodes can have elected a leader. Its entries would make this node stop as diverged.
-            if !peers.is_released(from) {
+            if membership.accepts_raft_messages(from) {
                 sent_to.durable |= message.replicates(|group| group != durable::METADATA);
                 groups.receive(from, message);
             }

@@ -382,7 +382,13 @@ impl Membership {
         (!self.formation.is_forming()).then(|| announced == self.formation.cluster_id())
     }
 
-    /// Whether a removed node can still be in a group.
+    /// Whether the Raft groups may see the messages of a node. Old copies of removed nodes can have elected a leader, whose entries would
+    /// make this node stop as diverged. Until it has replayed its metadata, this node cannot tell them from new members.
+    pub(crate) fn accepts_raft_messages(&self, from: MemberId) -> bool {
+        self.peers.is_released(from).map_or_else(|| self.is_needed(from), |is_released| !is_released)
+    }
+
+    /// Whether a node can still be in a group, as far as this node knows them.
     fn is_needed(&self, member: MemberId) -> bool {
         let metadata = self.configuration(durable::METADATA);
         metadata.is_empty() || metadata.contains(member) || self.may_be_in_shard(&self.shard_map(), member)

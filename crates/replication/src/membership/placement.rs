@@ -370,8 +370,10 @@ impl Membership {
     /// Takes removed members out of the metadata group once no shard needs them. It is called periodically.
     pub fn release_removed_members(&self, removed: &BTreeSet<u64>) {
         self.peers.set_leaving(&self.leaving_among(removed));
-        let members = removed.iter().copied().filter_map(MemberId::from_raw);
-        self.peers.set_released(members.filter(|member| !self.is_needed(*member)).collect());
+        if self.groups.view(METADATA).is_some_and(|view| view.applied >= view.committed) {
+            let members = removed.iter().copied().filter_map(MemberId::from_raw);
+            self.peers.set_released(members.filter(|member| !self.is_needed(*member)).collect());
+        }
         self.update_outgoing_nodes();
         self.update_missing_links();
         if !self.removed_members().is_empty() {

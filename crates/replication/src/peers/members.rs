@@ -15,8 +15,8 @@ pub(super) struct Members {
     current: BTreeMap<u64, NodeRecord>,
     /// The record is missing if the removal precedes the metadata snapshot from which this node started.
     leaving: BTreeMap<u64, Option<NodeRecord>>,
-    /// The removed nodes that no group needs any more.
-    pub(super) released: BTreeSet<MemberId>,
+    /// The removed nodes that no group needs any more. `None` until a starting node has applied its committed metadata.
+    pub(super) released: Option<BTreeSet<MemberId>>,
 }
 
 impl Members {

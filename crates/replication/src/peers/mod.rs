@@ -318,13 +318,13 @@ impl Peers {
         self.update_common_level();
     }
 
-    /// Whether a node was removed, and no group needs it any more.
-    pub(crate) fn is_released(&self, node: MemberId) -> bool {
-        self.members.read().released.contains(&node)
+    /// Whether a node was removed, and no group needs it any more. `None` while that is unknown.
+    pub(crate) fn is_released(&self, node: MemberId) -> Option<bool> {
+        self.members.read().released.as_ref().map(|released| released.contains(&node))
     }
 
     pub(crate) fn set_released(&self, nodes: BTreeSet<MemberId>) {
-        self.members.write().released = nodes;
+        self.members.write().released = Some(nodes);
     }
 
     pub(crate) fn set_leaving(&self, leaving: &BTreeSet<u64>) {
