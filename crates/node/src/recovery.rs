@@ -49,8 +49,8 @@ pub struct LocalCopy {
     pub members: Vec<Member>,
     /// The members that this copy's metadata has removed. They stay in the Raft groups until other nodes have their data.
     pub removed: Vec<MemberId>,
-    /// The term and the index of the last metadata entry.
-    pub metadata_end: (u64, u64),
+    /// Where the terms of the metadata log end.
+    pub metadata_terms: TermEnds,
     /// The metadata group, followed by the durable shards.
     pub groups: Vec<GroupCopy>,
     /// The virtual host and name of each queue in the shards that were placed on other nodes, or that a standby has not received.
@@ -61,17 +61,41 @@ pub struct LocalCopy {
 /// This many nodes can be a majority that has no leader yet. A copy cannot rule that out, because the voters can have changed since.
 pub const MIN_MAJORITY: usize = 2;
 
-/// The running nodes that can know of a membership change after `metadata_end`. Every majority has a node with all committed entries.
-/// A node that is `removed` by then is in no healthy majority.
+/// The term and the index of the last entry of each term in a log, oldest first. It begins at the compaction point.
+#[derive(Debug, Default)]
+pub struct TermEnds(pub Vec<(u64, u64)>);
+
+impl TermEnds {
+    fn of_metadata(log: &Log) -> Self {
+        let Some(GroupStatus { compacted, last, .. }) = log.status(METADATA) else { return Self::default() };
+        let mut ends = vec![(compacted.1.0, compacted.0.0)];
+        for index in compacted.0.0 + 1..=last.0 {
+            // The term of a lost entry is unknown.
+            let term = log.term(METADATA, Index(index)).map_or(0, |term| term.0);
+            match ends.last_mut() {
+                Some(end) if term <= end.0 => end.1 = index,
+                _ => ends.push((term, index)),
+            }
+        }
+        Self(ends)
+    }
+
+    fn last_term(&self) -> u64 {
+        self.0.last().map_or(0, |(term, _)| *term)
+    }
+
+    /// Whether the log can have this entry. A later term proves nothing, because a copy can have held elections in a restore drill.
+    fn may_have(&self, (term, index): (u64, u64)) -> bool {
+        let is_compacted = self.0.first().is_some_and(|first| term < first.0 && index < first.1);
+        is_compacted || self.0.iter().any(|end| term == end.0 && index <= end.1)
+    }
+}
+
+/// The running nodes whose last metadata entry is not in a copy's log, so that they can know of other members. Every majority has a node
+/// with all committed entries. A node that the copy has `removed` is in no healthy majority.
 #[must_use]
-pub fn newer_nodes<'a>(
-    running: &'a [RunningNode],
-    metadata_end: (u64, u64),
-    removed: &[MemberId],
-) -> Vec<&'a RunningNode> {
-    // A copy that has run beside other copies has a later term than the cluster, so a longer log counts too.
-    let is_newer =
-        |node: &RunningNode| node.metadata_end.is_none_or(|end| end > metadata_end || end.1 > metadata_end.1);
+pub fn newer_nodes<'a>(running: &'a [RunningNode], terms: &TermEnds, removed: &[MemberId]) -> Vec<&'a RunningNode> {
+    let is_newer = |node: &RunningNode| node.metadata_end.is_none_or(|end| end.1 > 0 && !terms.may_have(end));
     running.iter().filter(|node| node.has_data && !removed.contains(&node.id) && is_newer(node)).collect()
 }
 
@@ -145,7 +169,7 @@ pub fn inspect(settings: &Settings) -> Result<LocalCopy, StartError> {
         .map(GroupId)
         .any(is_missing)
         .then(|| missing.map(|((vhost, name), _)| (vhost.to_string(), name.to_string())).collect());
-    Ok(LocalCopy { cluster, me, members, removed, metadata_end: metadata_end(log), groups, missing_queues })
+    Ok(LocalCopy { cluster, me, members, removed, metadata_terms: TermEnds::of_metadata(log), groups, missing_queues })
 }
 
 /// What a stopped node with corrupt data still knows: its cluster's ID, and addresses of other nodes. Either can be missing.
@@ -187,12 +211,6 @@ pub fn lacks_shards(settings: &Settings) -> Option<bool> {
 fn readable_log(settings: &Settings, identity: Identity) -> Option<Log> {
     let dir = Some(settings.data_dir.join("log")).filter(|dir| dir.exists())?;
     Log::open_read_only(Arc::new(DiskFs), &dir, identity, log_options(settings)).ok().map(|(log, _)| log)
-}
-
-/// The term and the index of the last metadata entry.
-fn metadata_end(log: &Log) -> (u64, u64) {
-    let end = |status: GroupStatus| (log.term(METADATA, status.last).unwrap_or(status.compacted.1).0, status.last.0);
-    log.status(METADATA).map_or((0, 0), end)
 }
 
 /// How far the system clock of a stopped node was ahead of its cluster's time, unless it has evidently been corrected.
@@ -343,18 +361,18 @@ fn shows_majority(settings: &Settings, running: &[RunningNode], removed: &[Membe
     let stored = crate::startup_repair::open_existing(&settings.data_dir).and_then(|(identity, _, _lock)| {
         let log = readable_log(settings, identity)?;
         let configuration = cluster::stored_members(&log, METADATA).ok()??;
-        (!configuration.voters.is_empty()).then(|| (configuration, metadata_end(&log)))
+        (!configuration.voters.is_empty()).then(|| (configuration, TermEnds::of_metadata(&log)))
     });
     let with_data = || running.iter().filter(|node| node.has_data);
     // Corruption can hide the voters.
-    let Some((configuration, own_end @ (term, _))) = stored else { return with_data().count() >= MIN_MAJORITY };
-    let (newer, voters) = (newer_nodes(running, own_end, removed), &configuration.voters);
+    let Some((configuration, terms)) = stored else { return with_data().count() >= MIN_MAJORITY };
+    let (newer, voters) = (newer_nodes(running, &terms, removed), &configuration.voters);
     if newer.len() >= MIN_MAJORITY || newer.iter().any(|node| !configuration.contains(node.id)) {
         return true;
     }
     let present: Vec<_> = with_data().filter(|node| voters.contains(&node.id)).collect();
     // A node that holds a lease reports no log end.
-    let has_missed_leader = present.iter().any(|node| node.metadata_end.is_none_or(|end| end.0 > term));
+    let has_missed_leader = present.iter().any(|node| node.metadata_end.is_none_or(|end| end.0 > terms.last_term()));
     2 * (present.len() + usize::from(has_missed_leader)) > voters.len()
 }
 

@@ -299,7 +299,7 @@ fn check(copy: &LocalCopy, running: &[RunningNode]) -> anyhow::Result<()> {
     if copy.groups.first().is_none_or(|metadata| metadata.configuration.is_empty()) {
         bail!("this node has never received the cluster's data. Recover another node, or restore a backup");
     }
-    let witnesses = recovery::newer_nodes(running, copy.metadata_end, &copy.removed);
+    let witnesses = recovery::newer_nodes(running, &copy.metadata_terms, &copy.removed);
     if let Some(newer) = witnesses.iter().find(|node| copy.members.iter().all(|member| member.id != node.id)) {
         bail!(
             "this copy is outdated: node {} has joined the cluster since, and is running. {OUTDATED_ADVICE}",
@@ -421,7 +421,7 @@ mod tests {
             me: ids[0],
             members: ids.iter().map(|&id| Member { id, name: id.to_string(), address: String::new() }).collect(),
             removed: Vec::new(),
-            metadata_end: (1, 1),
+            metadata_terms: recovery::TermEnds(vec![(1, 1)]),
             groups: vec![group(&ids), group(&ids[..3]), group(&[])],
             missing_queues: Some(Vec::new()),
         };
@@ -448,7 +448,7 @@ mod tests {
             me: a,
             members: members.map(|(id, name)| Member { id, name: name.into(), address: String::new() }).into(),
             removed: vec![b, c],
-            metadata_end: (1, 1),
+            metadata_terms: recovery::TermEnds(vec![(1, 1)]),
             groups: vec![group([a, new_b, new_c]), group([a, b, c])],
             missing_queues: None,
         };
@@ -476,7 +476,7 @@ mod tests {
             me: ids[0],
             members: ids[..5].iter().map(|&id| Member { id, name: id.to_string(), address: String::new() }).collect(),
             removed: Vec::new(),
-            metadata_end: (2, 20),
+            metadata_terms: recovery::TermEnds(vec![(1, 10), (2, 20)]),
             groups: vec![GroupCopy { configuration, last_index: 20, last_write_ms: None }],
             missing_queues: None,
         };
@@ -487,9 +487,9 @@ mod tests {
                     RunningNode { id, name: "t".into(), has_data: true, unlisted: unlisted.clone(), metadata_end };
                 check(&copy, &[node]).is_err()
             };
-            assert_eq!([Some((2, 19)), Some((2, 20)), Some((1, 20))].map(is_refused), [false; 3]);
+            assert_eq!([Some((2, 19)), Some((2, 20)), Some((1, 10))].map(is_refused), [false; 3]);
             // The copy can have its later term from a restore drill.
-            assert_eq!([Some((2, 21)), Some((3, 10)), Some((1, 30)), None].map(is_refused), [true; 4]);
+            assert_eq!([Some((2, 21)), Some((3, 10)), Some((1, 11)), Some((1, 30)), None].map(is_refused), [true; 5]);
         }
     }
 
@@ -502,7 +502,7 @@ mod tests {
             me: ids[0],
             members: ids.iter().map(|&id| Member { id, name: id.to_string(), address: String::new() }).collect(),
             removed: Vec::new(),
-            metadata_end: (2, 20),
+            metadata_terms: recovery::TermEnds(vec![(1, 10), (2, 20)]),
             groups: vec![GroupCopy { configuration, last_index: 20, last_write_ms: None }],
             missing_queues: None,
         };
@@ -523,7 +523,7 @@ mod tests {
             me: ids[0],
             members: Vec::new(),
             removed: Vec::new(),
-            metadata_end: (1, 1),
+            metadata_terms: recovery::TermEnds(vec![(1, 1)]),
             groups: vec![group],
             missing_queues: None,
         };
