@@ -43,14 +43,22 @@ impl Group {
 
     /// Whether this member has another entry at `index`, and must not give it up.
     fn conflicts(&self, index: u64, term: u64) -> bool {
-        if index > self.committed().max(self.protected_inheritance().unwrap_or(0)) {
-            return false;
-        }
-        match self.raft.raft.store().compacted() {
+        let Some(end) = self.protected_end() else { return false };
+        if index > end.index {
             // Terms never decrease along a log.
-            (compacted, compacted_term) if index < compacted => term > compacted_term,
-            _ => self.raft.raft.raft_log.term(index).is_ok_and(|own| own != 0 && own != term),
+            (1..end.min_term).contains(&term)
+        } else if index < self.compacted() {
+            term != 0 && !self.may_have(Position { index, min_term: term, max_term: term })
+        } else {
+            self.raft.raft.raft_log.term(index).is_ok_and(|own| own != 0 && own != term)
         }
+    }
+
+    /// The last entry that this member must not give up. `None` if it has never received the group's state.
+    pub(crate) fn protected_end(&self) -> Option<Position> {
+        let index = self.committed().max(self.protected_inheritance().unwrap_or(0).min(self.last()));
+        let term = self.raft.raft.raft_log.term(index).unwrap_or(0);
+        (index > 0).then_some(Position { index, min_term: term, max_term: term })
     }
 
     /// Compares a leader's message with the log, before Raft sees it.

@@ -244,3 +244,17 @@ fn the_start_of_another_history_outlasts_many_elections_and_a_catch_up() {
     late.receive(newcomer.group.probes(id(FOLLOWER), LEADER_TERM));
     assert!(late.has_diverged());
 }
+
+#[test]
+fn a_history_with_lower_terms_conflicts_before_and_after_the_compacted_log() {
+    // This log has term 1 up to index 19, and then term 500 up to index 40.
+    for (index, term, has_diverged) in
+        [(19, 1, false), (25, 500, false), (60, 500, false), (25, 300, true), (60, 300, true)]
+    {
+        let mut member = Member::open(FOLLOWER, 40, true);
+        member.group.raft.mut_store().restart(40, 500);
+        member.group.add_term_start(TermStart { index: Index(20), term: Term(500), previous_term: Term(1) });
+        member.receive([Message { term: 1000, log_term: term, commit: 0, ..append(index, &[]) }]);
+        assert_eq!(member.has_diverged(), has_diverged, "{index} {term}");
+    }
+}
