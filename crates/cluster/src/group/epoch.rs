@@ -123,11 +123,6 @@ impl Group {
         self.enter_epoch(&start, EpochEntry::Learner(members), now).map(Some)
     }
 
-    /// Whether the log may still contain the first entry of the current epoch.
-    pub(crate) fn has_epoch_start(&self) -> bool {
-        epoch_of(Term(self.raft.raft.store().compacted().1)) < epoch_of(Term(self.term()))
-    }
-
     /// Whether this member has joined its epoch, and has not installed a snapshot since. It cannot continue with log entries, because
     /// an incomplete catch-up can have deleted data from its state or from the founder's.
     pub(super) fn awaits_snapshot_of_epoch(&self) -> bool {

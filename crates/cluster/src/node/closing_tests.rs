@@ -441,18 +441,16 @@ fn a_compacted_entry_of_another_history_is_recognized_although_no_member_was_dis
 }
 
 #[test]
-fn a_restarted_sole_voter_skips_terms_in_a_group_that_its_learner_has_not_joined_yet() {
-    const LATER_GROUP: GroupId = GroupId(1);
-    let term_after_restart = |learners: Vec<MemberId>| {
-        let (mut cluster, alone) = (Cluster::with_voters(1), Configuration::of_voters([member(0)]));
-        let first = GroupStart { group: GroupId(2), ..start(Some(Configuration { learners, ..alone.clone() })) };
-        let starts = [first, GroupStart { group: LATER_GROUP, ..start(Some(alone)) }];
-        let log = cluster.nodes[0].log.clone();
+fn a_restarted_sole_voter_skips_terms_although_it_has_no_other_member() {
+    let term_after_restart = |seed| {
+        let mut cluster = Cluster::with_voters(1);
+        let (log, config) = (cluster.nodes[0].log.clone(), Config { seed, ..Config::default() });
+        let starts = [GroupStart { group: GroupId(1), ..start(Some(Configuration::of_voters([member(0)]))) }];
         for _ in 0..2 {
-            cluster.nodes[0] = Node::open(member(0), Config::default(), log.clone(), &starts, cluster.now).unwrap();
+            cluster.nodes[0] = Node::open(member(0), config.clone(), log.clone(), &starts, cluster.now).unwrap();
             cluster.disks[0].0.turn();
         }
-        cluster.nodes[0].view(LATER_GROUP).unwrap().term
+        cluster.nodes[0].view(GroupId(1)).unwrap().term
     };
-    assert!(term_after_restart(vec![member(1)]) > term_after_restart(Vec::new()));
+    assert_ne!(term_after_restart(1), term_after_restart(2));
 }

@@ -229,12 +229,7 @@ impl Node {
     /// As [`Node::open`].
     pub fn open_group(&mut self, start: &GroupStart, now: Duration) -> Result<(), ClusterError> {
         let mut group = Group::open(self.me, &self.config, &self.disk, &self.log, start, now)?;
-        // Only a learner can have the terms that a restored sole voter has forgotten. It joins the groups one at a time. Without a learner,
-        // the terms stay low, so that the leader of members that joined after the copy can stop this node with `Fault::RanAlone`.
-        let has_learner = |group: &Group| !group.configuration().learners.is_empty();
-        if has_learner(&group) || self.groups.values().any(|other| has_learner(&other.lock())) {
-            group.skip_terms_of_sole_voter();
-        }
+        group.skip_terms_of_sole_voter();
         self.groups.insert(start.group, Mutex::new(group));
         Ok(())
     }
@@ -409,16 +404,13 @@ impl Node {
         self.with_group(group, |group, _| group.superseded_saved(is_saved));
     }
 
-    /// Records the current term of each group that has other members, or whose former members may still join its epoch. A connected
-    /// member can need the record too, because its disk can be restored later.
+    /// Records the new terms of each group. A group without other members needs that too, because it can be a copy from before they joined.
     /// Returns all recorded terms, for the application to store.
     pub fn record_term_starts(&self) -> Vec<(GroupId, crate::TermStart)> {
         let mut starts = Vec::new();
         for (&id, group) in &self.groups {
             let mut group = group.lock();
-            if group.has_epoch_start() || group.configuration().members().len() > 1 {
-                group.record_term_start();
-            }
+            group.record_term_start();
             starts.extend(group.term_starts().iter().map(|&start| (id, start)));
         }
         starts
