@@ -155,7 +155,7 @@ impl ShardManager {
             Step::JoinEpoch => self.join_epoch().await?,
             Step::Discard => self.discard().await,
             Step::Close => match groups.leader(shard).filter(|leader| *leader != self.shards.peers().me()) {
-                Some(leader) => self.delete_replica(group.close(leader).await).await,
+                Some(leader) => self.delete_replica(group.close(leader, save_replica(&self.shards, shard)).await).await,
                 None => false,
             },
         })

@@ -1,6 +1,6 @@
-//! Saves the messages of a replica that `recover_shard` has fenced, before the node deletes it.
+//! Saves the messages of a replica before the node deletes it, if `recover_shard` has fenced it or its shard has another history.
 //!
-//! The replica can have confirmed messages that the recovered shard lacks. Sequence numbers do not identify them, because the new epoch
+//! The replica can have confirmed messages that the shard now lacks. Sequence numbers do not identify them, because the shard
 //! reuses those. The files therefore hold all messages of the replica.
 
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use crate::discarded::{
 };
 use crate::shards::Shards;
 
-/// Writes one file for each queue and stream of a fenced replica. Returns `false` if the attempt must be repeated.
+/// Writes one file for each queue and stream of a replica. Returns `false` if the attempt must be repeated.
 ///
 /// The files can be much larger than the replica, and a disk alarm would block all publishers. A queue is therefore omitted if the
 /// `discarded` directory would become larger than the spare disk space that remains.

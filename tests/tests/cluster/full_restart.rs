@@ -14,7 +14,7 @@ use warrenmq_tests::{Node, Starting, Wire, With, eventually};
 
 use crate::catch_up_and_repair::{CONFIG, await_compaction, files, flip, newest_log_file};
 use crate::one_history::{copy, last_words};
-use crate::scaling::join;
+use crate::scaling::{self, await_placement, join, names, number_of};
 
 /// No test lasts this long.
 const NO_TIMEOUT: &str = "cluster.full_restart_timeout = 600000\nlog.file = node.log\n";
@@ -517,4 +517,47 @@ fn the_standby_of_a_restored_single_node_stops_instead_of_mixing_the_histories()
         restored
     });
     eventually("the standby stops", || cluster.node(1).log().contains("diverges"));
+}
+
+#[test]
+fn a_late_node_saves_a_replica_that_a_restored_majority_has_rebuilt_elsewhere() {
+    let config = format!("{}cluster.lost_after = 3000\ncluster.replace_after = 3000\n", scaling::FACTOR_3);
+    let mut cluster = scaling::start(5, &config);
+    await_placement(cluster.node(0), "abcde", 3);
+    publish(cluster.node(0), "first");
+    let mut shard = None;
+    eventually("a shard reports the queue", || {
+        shard = scaling::shards(cluster.node(0)).into_iter().find(|shard| shard["queues"] == 1);
+        shard.is_some()
+    });
+    let replicas: Vec<usize> = names(&shard.expect("it was found")["voters"]).into_iter().map(number_of).collect();
+    let (late, restored) = (replicas[0], &replicas[1..]);
+    let copies = tempfile::tempdir().expect("a temporary directory");
+    let copy_of = |number: usize| copies.path().join(number.to_string());
+    for &number in restored {
+        cluster.node(number).freeze_while(|| copy(&data_dir(&cluster, number), &copy_of(number)));
+    }
+    publish(cluster.node(late), "only on the late node");
+    cluster.stop(late);
+    (0..5).filter(|number| *number != late).for_each(|number| cluster.kill(number));
+    for &number in restored {
+        cluster.lose_disk(number);
+        copy(&copy_of(number), &data_dir(&cluster, number));
+    }
+    let others: Vec<usize> = (0..5).filter(|number| *number != late).collect();
+    others.iter().for_each(|number| cluster.begin_to_start(*number));
+    others.iter().for_each(|number| cluster.start_one(*number));
+    let running: String = others.iter().map(|number| char::from(b"abcde"[*number])).collect();
+    await_placement(cluster.node(others[0]), &running, 3);
+
+    // It stops instead if another group diverges first. It must then still have the replica.
+    let node = Node::try_start(cluster.setup(late).clone());
+    let discarded = data_dir(&cluster, late).join("discarded");
+    eventually("the node saves the replica or stops", || match &node {
+        Ok(node) => {
+            let has_stopped = node.log().contains("diverges") && !node.log().contains("deleted a replica");
+            has_stopped || discarded.exists() && !files(&discarded, "-replica.json").is_empty()
+        }
+        Err(refusal) => refusal.reason().contains("diverges"),
+    });
 }

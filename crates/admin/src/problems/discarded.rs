@@ -118,7 +118,7 @@ fn of_queue_file(file: &Path, queue: QueueId, origin: &str) -> Texts {
         (
             "had no disk space to save discarded messages".into(),
             format!(
-                "{path} records that the node deleted its copy of {origin} after `recover_shard`. The copy can have had confirmed \
+                "{path} records that the node deleted its copy of {origin} after `recover_shard` or a restore. The copy can have had confirmed \
                  messages that the cluster lacks"
             ),
             "Import the files of another former replica or a backup, if you have one. Then delete the record".into(),

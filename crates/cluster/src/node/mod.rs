@@ -281,6 +281,11 @@ impl Node {
         self.groups.get(&group)?.lock().last_position()
     }
 
+    /// The last entry of a group that is committed, or may be because a peer was restored. `None` as for [`Node::last_position`].
+    pub fn protected_end(&self, group: GroupId) -> Option<crate::Position> {
+        self.groups.get(&group)?.lock().protected_end()
+    }
+
     /// Makes a fenced member a learner of the new epoch, with its log and its state. A member of that epoch must have confirmed that
     /// it [has committed](Node::has_committed_entry) `verified`, the last entry of the log. Returns `false` while the group is busy, or
     /// if the arguments are out of date.

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | Request | The group (u32) |
 //! | Response | The leader's term and commit index (u64 each), or nothing if the removal is not confirmed |
-//! | Request of a fenced replica | The group (u32), the new epoch, and the index and the term of the replica's last entry (u64 each) |
+//! | Request for a proof | The group (u32), the epoch, and the index and the term of one of the replica's entries (u64 each) |
 //! | Response | The byte 1 if the responder has committed that entry in that epoch. Any other response proves nothing. |
 
 use std::time::Duration;
@@ -61,8 +61,9 @@ impl ClosedGroup {
 }
 
 impl GroupHandle {
-    /// Stops the group if its `leader` confirms that this node has been removed from it.
-    pub async fn close(&self, leader: MemberId) -> Option<ClosedGroup> {
+    /// Stops the group if its `leader` confirms that this node has been removed from it. The other replicas can have been restored from
+    /// older copies, so `save` must first succeed unless the leader proves that it has this node's committed entries.
+    pub async fn close(&self, leader: MemberId, save: impl Future<Output = bool>) -> Option<ClosedGroup> {
         let peers = &self.groups.peers;
         if !peers.peer_supports(leader, FeatureLevel::OPTIONAL_REPLICAS) {
             return None;
@@ -73,6 +74,12 @@ impl GroupHandle {
         let response = peers.request_data(leader, request, peers.election_timeout()).await?;
         let (&[term, index], []) = response.as_chunks() else { return None };
         let removal = Removal { term: Term(u64::from_le_bytes(term)), index: Index(u64::from_le_bytes(index)) };
+        if let Some(end) = self.groups.inspect(|node| node.protected_end(self.id))?
+            && !self.is_committed_in_epoch(epoch_of(removal.term), end, &[leader]).await?
+            && !save.await
+        {
+            return None;
+        }
         let tombstone = self.with_node(|node, _| node.close_group(self.id, mark, removal))??;
         Some(self.closed(tombstone))
     }
