@@ -428,7 +428,11 @@ impl Membership {
         let (name, announced) = self.peers.update(from, |peer| (peer.name.clone(), peer.cluster));
         // Only a member of a recovered cluster completes a handshake with a node of another cluster ID.
         let Some(recovered) = announced.filter(|cluster| *cluster != self.formation.cluster_id()) else {
-            return self.dismiss_self(Dismissal::Removed(name));
+            // Old copies of removed nodes can have removed this node in their own history.
+            if self.accepts_raft_messages(from) {
+                self.dismiss_self(Dismissal::Removed(name));
+            }
+            return;
         };
         if self.recovered_cluster.is_new_node(self) {
             let cluster = FormerCluster {
