@@ -330,7 +330,7 @@ impl Groups {
         self.deadline_changed.notify_one();
     }
 
-    /// Records the current terms of the groups that lack a member, and stores any change.
+    /// Records the new terms of the groups, and stores any change.
     pub(crate) fn update_term_starts(&self) {
         if let Some(starts) = self.inspect(Node::record_term_starts) {
             self.term_starts.store(starts);
