@@ -186,8 +186,8 @@ fn a_candidate_ignores_the_pre_vote_of_a_voter_whose_committed_entry_it_lacks() 
         raft.become_follower(TERM + 1, INVALID_ID);
         raft.campaign(CAMPAIGN_PRE_ELECTION);
         let mut request = raft.msgs.drain(..).find(|request| request.to == id(LEADER).raw()).unwrap();
-        // The candidate's log ends in a later term than the voter's.
-        request.log_term = TERM + 1;
+        // The candidate's log ends in a later term than the voter's, and it has committed that entry.
+        (request.log_term, request.commit_term) = (TERM + 1, if last > 11 { TERM + 1 } else { 1 });
         let responses = voter.receive([request]);
         assert_eq!(Vec::from_iter(responses.iter().map(|response| response.reject)), [false]);
         candidate.receive(responses);
