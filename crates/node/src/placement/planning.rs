@@ -1,6 +1,7 @@
 //! Runs the planner on the metadata leader: collects its inputs, and turns its result into metadata changes.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use cluster::MemberId;
 use cluster::placement::{Planner, Rules, ShardRecord, ShardReport};
@@ -15,6 +16,8 @@ use super::{PublishedSettings, Scale};
 
 /// The default number of shards per node, once the nodes outnumber the replication factor. Fewer would spread the load unevenly.
 const SHARDS_PER_NODE: u32 = 4;
+/// How long the planner waits for the zone of a node that has replaced a member. The node normally publishes it within a second.
+const ZONE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The changes of one planning step. The caller leads the metadata, and has applied its earlier changes. The shards move away
 /// from the `future_standbys`.
@@ -52,6 +55,11 @@ pub(crate) fn changes(
     let connected: Vec<MemberId> = connected.iter().copied().filter(|node| !frozen.contains(node)).collect();
     let mut successors = successors(shards, &members);
     successors.retain(|_, node| !stored.shrunk.contains(node) && peers.downtime(*node) <= scale.replace_after);
+    // A plan without that node would rebalance the others, and the next plan would move their shards again.
+    let awaits_zone = |node: &MemberId| !has_known_zone(node) && peers.has_connected_within(*node, ZONE_TIMEOUT);
+    if !has_requests && successors.values().any(awaits_zone) {
+        return Vec::new();
+    }
     let reports: BTreeMap<_, _> =
         shards.table().shard_ids().map(|shard| (shard_group(shard), report(shards, shard))).collect();
     let mut recoveries = stored.recoveries.clone();

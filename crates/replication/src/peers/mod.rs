@@ -91,6 +91,8 @@ pub struct PeerState {
     pub(crate) responsive_at: Duration,
     /// When it will be declared dead. `None` while it is up, and after that declaration.
     dead_at: Option<Duration>,
+    /// When its last link came up.
+    connected_at: Duration,
     /// When its last link ended.
     disconnected_at: Duration,
     /// Until when it counts as running without a link, because another node has reached it.
@@ -561,7 +563,7 @@ impl Peers {
         }
         self.update(member, |peer| {
             (peer.is_up, peer.dead_at, peer.name) = (true, None, name.to_owned());
-            (peer.responsive_at, peer.is_status_current) = (self.now(), false);
+            (peer.connected_at, peer.responsive_at, peer.is_status_current) = (self.now(), self.now(), false);
         });
         true
     }
@@ -601,11 +603,20 @@ impl Peers {
                 round_trips: RoundTrips::default(),
                 responsive_at: self.now(),
                 dead_at: None,
+                connected_at: Duration::ZERO,
                 disconnected_at: Duration::ZERO,
                 running_until: Duration::ZERO,
             });
         }
         change(&mut states[index])
+    }
+
+    /// Whether a node has a link that is younger than `age`.
+    pub fn has_connected_within(&self, member: MemberId, age: Duration) -> bool {
+        self.states
+            .read()
+            .iter()
+            .any(|peer| peer.member == member && peer.is_up && self.now() < peer.connected_at + age)
     }
 
     /// For how long a node has had no link.
