@@ -228,6 +228,7 @@ fn a_member_that_has_kept_running_skips_terms_once_after_the_restart_of_a_peer()
 fn the_start_of_another_history_outlasts_many_elections_and_a_catch_up() {
     const LEADER_TERM: u64 = 1000;
     let mut leader = Member::open(LEADER, 500, true);
+    leader.group.raft.mut_store().restart(500, 900);
     // The restored nodes skipped to term 700 at index 11, and then held 200 ordinary elections.
     for number in 0..=200 {
         let (term, previous_term) = (Term(700 + number), Term(if number == 0 { 1 } else { 699 + number }));
@@ -257,4 +258,17 @@ fn a_history_with_lower_terms_conflicts_before_and_after_the_compacted_log() {
         member.receive([Message { term: 1000, log_term: term, commit: 0, ..append(index, &[]) }]);
         assert_eq!(member.has_diverged(), has_diverged, "{index} {term}");
     }
+}
+
+#[test]
+fn term_starts_from_before_an_accepted_corruption_are_dropped() {
+    let start =
+        |index, term, previous| TermStart { index: Index(index), term: Term(term), previous_term: Term(previous) };
+    let mut member = Member::open(FOLLOWER, 40, true);
+    member.group.add_term_start(start(10, 600, 1));
+    assert_eq!(member.group.term_starts(), []);
+    // The log has since been compacted in a later term.
+    member.group.raft.mut_store().restart(40, 900);
+    [start(10, 600, 1), start(30, 900, 4)].into_iter().for_each(|it| member.group.add_term_start(it));
+    assert_eq!(member.group.term_starts(), [start(30, 900, 4)]);
 }

@@ -60,10 +60,14 @@ impl Group {
         &self.term_starts
     }
 
-    /// Takes a term start that an earlier run has stored, unless the log has lost it.
+    /// Takes the next term start, unless the log has lost it. A log whose corruption was accepted can continue in a lower term, which
+    /// invalidates the earlier starts.
     pub(crate) fn add_term_start(&mut self, start: TermStart) {
-        let is_compacted = start.index.0 < self.compacted();
+        let (compacted, compacted_term) = self.raft.raft.store().compacted();
+        let is_compacted = start.index.0 < compacted && start.term.0 <= compacted_term;
         if is_compacted || self.raft.raft.raft_log.match_term(start.index.0, start.term.0) {
+            let limit = if start.previous_term.0 == 0 { start.term } else { start.previous_term };
+            self.term_starts.retain(|earlier| earlier.term <= limit);
             self.term_starts.push(start);
             trim(&mut self.term_starts);
         }
