@@ -55,7 +55,7 @@ impl Group {
     }
 
     /// The last entry that this member must not give up. `None` if it has never received the group's state.
-    pub(crate) fn protected_end(&self) -> Option<Position> {
+    pub(super) fn protected_end(&self) -> Option<Position> {
         let index = self.committed().max(self.protected_inheritance().unwrap_or(0).min(self.last()));
         let term = self.raft.raft.raft_log.term(index).unwrap_or(0);
         (index > 0).then_some(Position { index, min_term: term, max_term: term })

@@ -11,7 +11,7 @@ use raft::eraftpb::Message;
 use storage::Index;
 
 use super::term_starts::RECENT_TERM_STARTS;
-use super::{Group, Output};
+use super::{Group, Output, Position};
 use crate::event::Event;
 
 /// The entries from before a restart that a leader lacks.
@@ -69,6 +69,15 @@ impl Group {
     /// Whether the user wants entries that are neither saved nor known to be committed.
     pub(crate) fn watches_entries(&self) -> bool {
         matches!(self.superseded.state, State::Wanted | State::Saving) && self.unconfirmed_end().is_some()
+    }
+
+    /// The last entry that may be committed, as far as this member knows of restarts and restores.
+    pub(crate) fn possibly_committed_end(&self) -> Option<Position> {
+        let end = self.protected_end()?;
+        let index =
+            self.unconfirmed_end().filter(|_| self.watches_entries()).unwrap_or(0).min(self.last()).max(end.index);
+        let term = self.raft.raft.raft_log.term(index).unwrap_or(0);
+        Some(Position { index, min_term: term, max_term: term })
     }
 
     /// After a failure, the entries are reported again.

@@ -74,7 +74,7 @@ impl GroupHandle {
         let response = peers.request_data(leader, request, peers.election_timeout()).await?;
         let (&[term, index], []) = response.as_chunks() else { return None };
         let removal = Removal { term: Term(u64::from_le_bytes(term)), index: Index(u64::from_le_bytes(index)) };
-        if let Some(end) = self.groups.inspect(|node| node.protected_end(self.id))?
+        if let Some(end) = self.groups.inspect(|node| node.possibly_committed_end(self.id))?
             && !self.is_committed_in_epoch(epoch_of(removal.term), end, &[leader]).await?
             && !save.await
         {
