@@ -530,7 +530,8 @@ fn a_late_node_saves_a_replica_that_a_restored_majority_has_rebuilt_elsewhere() 
         shard = scaling::shards(cluster.node(0)).into_iter().find(|shard| shard["queues"] == 1);
         shard.is_some()
     });
-    let replicas: Vec<usize> = names(&shard.expect("it was found")["voters"]).into_iter().map(number_of).collect();
+    let shard = shard.expect("it was found");
+    let replicas: Vec<usize> = names(&shard["voters"]).into_iter().map(number_of).collect();
     let (late, restored) = (replicas[0], &replicas[1..]);
     let copies = tempfile::tempdir().expect("a temporary directory");
     let copy_of = |number: usize| copies.path().join(number.to_string());
@@ -550,12 +551,13 @@ fn a_late_node_saves_a_replica_that_a_restored_majority_has_rebuilt_elsewhere() 
     let running: String = others.iter().map(|number| char::from(b"abcde"[*number])).collect();
     await_placement(cluster.node(others[0]), &running, 3);
 
-    // It stops instead if another group diverges first. It must then still have the replica.
+    // It stops instead if it is assigned the shard again, or if another group diverges first. It must then still have the replica.
+    let deletion = format!("no longer needs shard={}\n", shard["shard"]);
     let node = Node::try_start(cluster.setup(late).clone());
     let discarded = data_dir(&cluster, late).join("discarded");
     eventually("the node saves the replica or stops", || match &node {
         Ok(node) => {
-            let has_stopped = node.log().contains("diverges") && !node.log().contains("deleted a replica");
+            let has_stopped = node.log().contains("diverges") && !node.log().contains(&deletion);
             has_stopped || discarded.exists() && !files(&discarded, "-replica.json").is_empty()
         }
         Err(refusal) => refusal.reason().contains("diverges"),
