@@ -126,7 +126,7 @@ fn of_queue_file(file: &Path, queue: QueueId, origin: &str) -> Texts {
     } else {
         let next_step = match has_kind("-replica") {
             true => format!(
-                "Start all former replicas. Of their files queue-ID-TERM-INDEX-replica.json for this queue, import the one with the \
+                "Start any former replicas that are down. Of the nodes' files queue-ID-TERM-INDEX-replica.json for this queue, import the one with the \
                  highest term, and then index: {IMPORT}. Then check the queue, and delete the files"
             ),
             false => format!("If in doubt, import the file with {IMPORT}. Then delete it"),

@@ -62,7 +62,7 @@ impl ClosedGroup {
 
 impl GroupHandle {
     /// Stops the group if its `leader` confirms that this node has been removed from it. The other replicas can have been restored from
-    /// older copies, so `save` must first succeed unless the leader proves that it has this node's committed entries.
+    /// older copies, so `save` must first succeed unless the leader proves that it has all entries that may be committed here.
     pub async fn close(&self, leader: MemberId, save: impl Future<Output = bool>) -> Option<ClosedGroup> {
         let peers = &self.groups.peers;
         if !peers.peer_supports(leader, FeatureLevel::OPTIONAL_REPLICAS) {
