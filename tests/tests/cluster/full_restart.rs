@@ -250,6 +250,11 @@ fn a_late_node_that_has_made_a_catch_up_does_not_replace_the_messages_of_a_resto
         cluster.start_missing();
         cluster.is_whole();
         cluster.kill(0);
+        // Only the order of the terms protects a node whose record of elections does not reach back to the copies.
+        let records = files(&data_dir(cluster, 0).join("snapshots"), ".snapshot").into_iter();
+        records
+            .filter(|file| file.to_string_lossy().contains("/term-starts."))
+            .for_each(|file| fs::remove_file(file).expect("it exists"));
         // The restore takes an hour.
         clock.set_error(3600);
     });
