@@ -12,6 +12,7 @@ use tempfile::TempDir;
 use warrenmq_tests::clock::FakeClock;
 use warrenmq_tests::cluster::{Cluster, free_address};
 use warrenmq_tests::methods::{queue_declare, table, text};
+use warrenmq_tests::model::proxy::Proxies;
 use warrenmq_tests::mqtt::{self, Connect, Publish, number_property};
 use warrenmq_tests::stream::{StreamClient, WITH_STREAMS};
 use warrenmq_tests::{Node, Setup, Starting, Wire, With, eventually};
@@ -674,8 +675,18 @@ fn old_copies_of_removed_nodes_do_not_stop_a_node_that_starts_after_a_crash() {
     assert_copies_of_removed_nodes_are_dismissed(true);
 }
 
-/// The copies elect a leader before they reach node 0. With `crashes`, that node is down meanwhile.
-fn assert_copies_of_removed_nodes_are_dismissed(crashes: bool) {
+#[test]
+fn old_copies_of_removed_nodes_do_not_dismiss_the_remaining_node() {
+    let (cluster, proxies) = start_copies_of_removed_nodes(false);
+    eventually("the copies forget it", || cluster.node(1).ctl(&["forget_cluster_node", "a"]).status.success());
+    proxies.unblock(&[(0, 1), (1, 0), (0, 2), (2, 0)]);
+    eventually("the split is logged", || cluster.node(0).log().contains("a removed node runs as a separate cluster"));
+    fill(cluster.node(0), 1);
+    Wire::open(cluster.node(0)).has_ready("q", 12);
+}
+
+/// Removes nodes 1 and 2, and starts their old copies, which cannot reach node 0. With `crashes`, that node is down.
+fn start_copies_of_removed_nodes(crashes: bool) -> (Cluster, Proxies) {
     let (mut cluster, proxies) = Cluster::start_with_proxies("cluster.full_restart_timeout = 500\n", |_| {});
     fill(cluster.node(0), 1);
     cluster.is_whole();
@@ -697,6 +708,11 @@ fn assert_copies_of_removed_nodes_are_dismissed(crashes: bool) {
     }
     cluster.begin_to_start(1);
     [2, 1].into_iter().for_each(|number| cluster.start_one(number));
+    (cluster, proxies)
+}
+
+fn assert_copies_of_removed_nodes_are_dismissed(crashes: bool) {
+    let (mut cluster, proxies) = start_copies_of_removed_nodes(crashes);
     proxies.unblock(&[(0, 1), (1, 0), (0, 2), (2, 0)]);
     cluster.start_missing();
     for number in [1, 2] {

@@ -431,6 +431,10 @@ impl Membership {
             // Old copies of removed nodes can have removed this node in their own history.
             if self.accepts_raft_messages(from) {
                 self.dismiss_self(Dismissal::Removed(name));
+            } else if self.peers.is_released(from) == Some(true)
+                && !self.peers.update(from, |peer| std::mem::replace(&mut peer.has_disputed_removal, true))
+            {
+                tracing::error!(node = name, "a removed node runs as a separate cluster that has removed this node");
             }
             return;
         };

@@ -91,6 +91,8 @@ pub struct PeerState {
     pub(crate) responsive_at: Duration,
     /// When it will be declared dead. `None` while it is up, and after that declaration.
     dead_at: Option<Duration>,
+    /// It was removed, and has told this node the same since this node started.
+    pub(crate) has_disputed_removal: bool,
     /// When its last link came up.
     connected_at: Duration,
     /// When its last link ended.
@@ -603,6 +605,7 @@ impl Peers {
                 round_trips: RoundTrips::default(),
                 responsive_at: self.now(),
                 dead_at: None,
+                has_disputed_removal: false,
                 connected_at: Duration::ZERO,
                 disconnected_at: Duration::ZERO,
                 running_until: Duration::ZERO,
