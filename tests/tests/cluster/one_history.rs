@@ -677,8 +677,12 @@ fn old_copies_of_removed_nodes_do_not_stop_a_node_that_starts_after_a_crash() {
 
 #[test]
 fn old_copies_of_removed_nodes_do_not_dismiss_the_remaining_node() {
-    let (cluster, proxies) = start_copies_of_removed_nodes(false);
+    let (mut cluster, proxies) = start_copies_of_removed_nodes(false);
     eventually("the copies forget it", || cluster.node(1).ctl(&["forget_cluster_node", "a"]).status.success());
+    // A running copy accepts a dismissal from node 0 until its next periodic check.
+    (1..3).for_each(|number| cluster.stop(number));
+    cluster.begin_to_start(1);
+    [2, 1].into_iter().for_each(|number| cluster.start_one(number));
     proxies.unblock(&[(0, 1), (1, 0), (0, 2), (2, 0)]);
     eventually("the split is logged", || cluster.node(0).log().contains("a removed node runs as a separate cluster"));
     fill(cluster.node(0), 1);
