@@ -88,14 +88,16 @@ impl Group {
         let is_current = |member| member == self.me || is_reachable(member) && self.has_caught_up(member);
         let is_copying = |member| member != self.me && is_reachable(member) && self.needs_snapshot(member);
         let has_quorum = Configuration::of_voters(voters.iter().copied()).quorum(is_current);
-        // A current voter is not demoted beside one that is down or needs a snapshot. The latter is demoted instead, until it has caught
+        // A current voter is not demoted or removed beside one that is down or needs a snapshot. The latter is demoted instead, until it has caught
         // up. A mere lag does not count, because it is normal for a distant zone.
         let is_unusable = |it: MemberId| configuration.voters.contains(&it) && (!is_reachable(it) || is_copying(it));
-        for voter in voters.iter_mut().filter(|it| has_quorum && is_unusable(**it)) {
-            let can_stay = |it: MemberId| configuration.voters.contains(&it) && is_current(it) && may_keep_vote(it);
-            if let Some(learner) = learners.iter_mut().find(|it| can_stay(**it)) {
-                std::mem::swap(voter, learner);
-            }
+        let can_stay = |it: &MemberId| configuration.voters.contains(it) && is_current(*it) && may_keep_vote(*it);
+        // A future learner is preferred to a member that is to leave the group.
+        let leaving = configuration.voters.iter().filter(|it| !voters.contains(it) && !learners.contains(it));
+        let substitutes: Vec<MemberId> = learners.iter().chain(leaving).copied().filter(can_stay).collect();
+        for (voter, substitute) in voters.iter_mut().filter(|it| has_quorum && is_unusable(**it)).zip(substitutes) {
+            learners.retain(|learner| *learner != substitute);
+            learners.push(std::mem::replace(voter, substitute));
         }
         let to_promote: Vec<_> = voters.iter().filter(|member| configuration.learners.contains(member)).collect();
         let is_incomplete = voters.iter().chain(&learners).any(|it| !standbys.contains(it) && is_copying(*it));

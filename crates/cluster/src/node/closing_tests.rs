@@ -275,6 +275,25 @@ fn a_shrunk_node_does_not_keep_its_vote_in_place_of_a_voter_that_is_down() {
 }
 
 #[test]
+fn a_move_keeps_its_source_while_another_voter_is_down() {
+    let mut cluster = Cluster::with_voters(4);
+    cluster.run();
+    cluster.stopped = Some(member(2));
+    cluster.run_for(9);
+    for node in &mut cluster.nodes {
+        node.set_members(GROUP, (0..3).map(member).collect(), (0..3).map(member).collect());
+    }
+    let members = |cluster: &mut Cluster| {
+        cluster.run_for(9);
+        let Configuration { voters, learners, .. } = cluster.nodes[0].view(GROUP).unwrap().configuration;
+        (voters, learners)
+    };
+    assert_eq!(members(&mut cluster), ([0, 1, 3].map(member).into(), vec![member(2)]));
+    cluster.stopped = None;
+    assert_eq!(members(&mut cluster), ([0, 1, 2].map(member).into(), Vec::new()));
+}
+
+#[test]
 fn restarted_members_that_have_missed_a_move_elect_no_leader() {
     let placed =
         |hosts: [usize; 3]| AssignedReplicas { possible: hosts.map(member).into(), settled: hosts.map(member).into() };
