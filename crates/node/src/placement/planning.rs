@@ -56,7 +56,7 @@ pub(crate) fn changes(
     let mut successors = successors(shards, &members);
     successors.retain(|_, node| !stored.shrunk.contains(node) && peers.downtime(*node) <= scale.replace_after);
     // A plan without that node would rebalance the others, and the next plan would move their shards again.
-    let awaits_zone = |node: &MemberId| !has_known_zone(node) && peers.has_connected_within(*node, ZONE_TIMEOUT);
+    let awaits_zone = |node: &MemberId| !has_known_zone(node) && peers.is_new_within(*node, ZONE_TIMEOUT);
     if !has_requests && successors.values().any(awaits_zone) {
         return Vec::new();
     }

@@ -93,8 +93,8 @@ pub struct PeerState {
     dead_at: Option<Duration>,
     /// It was removed, and has told this node the same since this node started.
     pub(crate) has_disputed_removal: bool,
-    /// When its last link came up.
-    connected_at: Duration,
+    /// When this node first heard of it. A reconnection does not change that.
+    first_seen_at: Duration,
     /// When its last link ended.
     disconnected_at: Duration,
     /// Until when it counts as running without a link, because another node has reached it.
@@ -565,7 +565,7 @@ impl Peers {
         }
         self.update(member, |peer| {
             (peer.is_up, peer.dead_at, peer.name) = (true, None, name.to_owned());
-            (peer.connected_at, peer.responsive_at, peer.is_status_current) = (self.now(), self.now(), false);
+            (peer.responsive_at, peer.is_status_current) = (self.now(), false);
         });
         true
     }
@@ -606,7 +606,7 @@ impl Peers {
                 responsive_at: self.now(),
                 dead_at: None,
                 has_disputed_removal: false,
-                connected_at: Duration::ZERO,
+                first_seen_at: self.now(),
                 disconnected_at: Duration::ZERO,
                 running_until: Duration::ZERO,
             });
@@ -614,12 +614,12 @@ impl Peers {
         change(&mut states[index])
     }
 
-    /// Whether a node has a link that is younger than `age`.
-    pub fn has_connected_within(&self, member: MemberId, age: Duration) -> bool {
+    /// Whether a node is connected, and was first seen less than `age` ago.
+    pub fn is_new_within(&self, member: MemberId, age: Duration) -> bool {
         self.states
             .read()
             .iter()
-            .any(|peer| peer.member == member && peer.is_up && self.now() < peer.connected_at + age)
+            .any(|peer| peer.member == member && peer.is_up && self.now() < peer.first_seen_at + age)
     }
 
     /// For how long a node has had no link.
