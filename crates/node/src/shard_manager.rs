@@ -7,7 +7,7 @@ use cluster::{ClusterError, EpochMembers, MemberId, epoch_of};
 use durable::shard_group;
 use replication::ClosedGroup;
 use runtime::abort_on_panic;
-use shards::{Shards, save_partial_copy, save_replica};
+use shards::{Shards, save_partial_copy, save_replica, save_unapplied};
 use topology::ShardId;
 
 /// The delay before a manager repeats a step that had to wait.
@@ -155,7 +155,10 @@ impl ShardManager {
             Step::JoinEpoch => self.join_epoch().await?,
             Step::Discard => self.discard().await,
             Step::Close => match groups.leader(shard).filter(|leader| *leader != self.shards.peers().me()) {
-                Some(leader) => self.delete_replica(group.close(leader, save_replica(&self.shards, shard)).await).await,
+                Some(leader) => {
+                    let (all, tail) = (save_replica(&self.shards, shard), save_unapplied(&self.shards, shard));
+                    self.delete_replica(group.close(leader, all, tail).await).await
+                }
                 None => false,
             },
         })

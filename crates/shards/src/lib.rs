@@ -65,7 +65,7 @@ pub use publish_name::{PUBLISH_NUMBER_BITS, REASON_UNKNOWN};
 pub use routing_keys::{sender_selected, split_envelope, without_bcc};
 pub use saved_at_recovery::save_messages_at_risk;
 pub use saved_partial_copy::save_partial_copy;
-pub use saved_replica::save_replica;
+pub use saved_replica::{save_replica, save_unapplied};
 pub use shards::{Shards, add_shards, close_replica, open_replica, start_memory_shards, start_replica};
 pub use staging::routes::{Route, RouteCache, Versions};
 pub use staging::turns::{Turn, Turns};

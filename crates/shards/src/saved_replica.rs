@@ -29,8 +29,23 @@ pub async fn save_replica(shards: &Arc<Shards>, shard: ShardId) -> bool {
     let Some(view) = shards.groups().status(shard) else { return false };
     let Some(capture) = shards.start_captures(&[shard]).await.pop() else { return false };
     let Ok(captured) = blocking(move || capture.finish()).await else { return false };
-    let result = blocking(move || write_queues(&context, shard, captured, view.applied)).await;
+    let result = blocking(move || write_queues(&context, shard, "-replica", captured, view.applied)).await;
     drop((pinned, turn));
+    is_saved(shards, shard, result).await
+}
+
+/// As [`save_replica`], but only for the entries that the replica has not applied. The shard is known to have the others.
+pub async fn save_unapplied(shards: &Arc<Shards>, shard: ShardId) -> bool {
+    let turn = shards.replica_save.lock().await;
+    let context = Arc::clone(shards.context());
+    let Some(view) = shards.groups().status(shard) else { return false };
+    let result = blocking(move || write_queues(&context, shard, "", BTreeMap::new(), view.applied)).await;
+    drop(turn);
+    is_saved(shards, shard, result).await
+}
+
+/// Reports a failed attempt, and waits before the next one.
+async fn is_saved(shards: &Shards, shard: ShardId, result: Result<(), StorageError>) -> bool {
     let Err(error) = result else { return true };
     if !error.is_full() {
         shards.integrity().count_catch_up_error(&error);
@@ -40,9 +55,11 @@ pub async fn save_replica(shards: &Arc<Shards>, shard: ShardId) -> bool {
     false
 }
 
+/// `kind` is the end of each file's name, before its extension.
 fn write_queues(
     context: &ShardContext,
     shard: ShardId,
+    kind: &str,
     mut captured: BTreeMap<QueueId, CapturedQueue>,
     applied: Index,
 ) -> Result<(), StorageError> {
@@ -59,7 +76,7 @@ fn write_queues(
     queues.dedup();
     let mut saved_bytes = directory_bytes(store);
     for queue in queues {
-        let stem = format!("queue-{}-{term}-{}-replica", queue.0, status.last.0);
+        let stem = format!("queue-{}-{term}-{}{kind}", queue.0, status.last.0);
         let omission = format!("{stem}.{OMITTED_EXTENSION}");
         // It exists if an earlier attempt had no space.
         let _ = store.fs().remove(&store.dir().join(DIRECTORY).join(&omission));

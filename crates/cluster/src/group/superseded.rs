@@ -71,13 +71,13 @@ impl Group {
         matches!(self.superseded.state, State::Wanted | State::Saving) && self.unconfirmed_end().is_some()
     }
 
-    /// The last entry that may be committed, as far as this member knows of restarts and restores.
-    pub(crate) fn possibly_committed_end(&self) -> Option<Position> {
+    /// See [`crate::Node::possibly_committed`].
+    pub(crate) fn possibly_committed(&self) -> Option<(Position, Position)> {
         let end = self.protected_end()?;
         let index =
             self.unconfirmed_end().filter(|_| self.watches_entries()).unwrap_or(0).min(self.last()).max(end.index);
         let term = self.raft.raft.raft_log.term(index).unwrap_or(0);
-        Some(Position { index, min_term: term, max_term: term })
+        Some((end, Position { index, min_term: term, max_term: term }))
     }
 
     /// After a failure, the entries are reported again.

@@ -281,9 +281,10 @@ impl Node {
         self.groups.get(&group)?.lock().last_position()
     }
 
-    /// The last entry of a group that is committed, or may be because a peer has restarted. `None` as for [`Node::last_position`].
-    pub fn possibly_committed_end(&self, group: GroupId) -> Option<crate::Position> {
-        self.groups.get(&group)?.lock().possibly_committed_end()
+    /// The last entry of a group that counts as committed, and the last one that may be because a peer has restarted. `None` as for
+    /// [`Node::last_position`].
+    pub fn possibly_committed(&self, group: GroupId) -> Option<(crate::Position, crate::Position)> {
+        self.groups.get(&group)?.lock().possibly_committed()
     }
 
     /// Makes a fenced member a learner of the new epoch, with its log and its state. A member of that epoch must have confirmed that

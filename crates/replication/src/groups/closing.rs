@@ -62,8 +62,14 @@ impl ClosedGroup {
 
 impl GroupHandle {
     /// Stops the group if its `leader` confirms that this node has been removed from it. The other replicas can have been restored from
-    /// older copies, so `save` must first succeed unless the leader proves that it has all entries that may be committed here.
-    pub async fn close(&self, leader: MemberId, save: impl Future<Output = bool>) -> Option<ClosedGroup> {
+    /// older copies. `save_all` must therefore first succeed unless the leader proves that it has this node's committed entries, and
+    /// `save_tail` unless it also has the later ones that may be committed.
+    pub async fn close(
+        &self,
+        leader: MemberId,
+        save_all: impl Future<Output = bool>,
+        save_tail: impl Future<Output = bool>,
+    ) -> Option<ClosedGroup> {
         let peers = &self.groups.peers;
         if !peers.peer_supports(leader, FeatureLevel::OPTIONAL_REPLICAS) {
             return None;
@@ -74,11 +80,13 @@ impl GroupHandle {
         let response = peers.request_data(leader, request, peers.election_timeout()).await?;
         let (&[term, index], []) = response.as_chunks() else { return None };
         let removal = Removal { term: Term(u64::from_le_bytes(term)), index: Index(u64::from_le_bytes(index)) };
-        if let Some(end) = self.groups.inspect(|node| node.possibly_committed_end(self.id))?
-            && !self.is_committed_in_epoch(epoch_of(removal.term), end, &[leader]).await?
-            && !save.await
-        {
-            return None;
+        if let Some((committed, tail)) = self.groups.inspect(|node| node.possibly_committed(self.id))? {
+            let (epoch, leader) = (epoch_of(removal.term), [leader]);
+            let is_saved = match self.is_committed_in_epoch(epoch, committed, &leader).await? {
+                false => save_all.await,
+                true => tail == committed || self.is_committed_in_epoch(epoch, tail, &leader).await? || save_tail.await,
+            };
+            is_saved.then_some(())?;
         }
         let tombstone = self.with_node(|node, _| node.close_group(self.id, mark, removal))??;
         Some(self.closed(tombstone))
