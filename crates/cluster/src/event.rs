@@ -162,7 +162,7 @@ pub enum Fault {
     /// The leader lacks an entry that is committed here, or may be. Disks were restored from backups of different ages.
     #[error(
         "the log of this node diverges from the cluster's at entry {index}: other nodes were restored from older copies and continued without \
-         entries that this node has. Its data is kept. If only one node was restored and no other has continued with it, stop that node, restart the others one at a \
+         entries that this node has. Its data is kept. If the restored nodes are a minority and no other has continued with them, stop them, restart the others one at a \
          time, and start this one again. Otherwise, to keep the cluster's history, start this node with an empty data directory. \
          To keep this node's history, stop all nodes, restore the others from their backups again, and start this node before them"
     )]
