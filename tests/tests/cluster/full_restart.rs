@@ -563,7 +563,9 @@ fn a_late_node_saves_a_replica_that_a_restored_majority_has_rebuilt_elsewhere() 
     eventually("the node saves the replica or stops", || match &node {
         Ok(node) => {
             let has_stopped = node.log().contains("diverges") && !node.log().contains(&deletion);
-            has_stopped || discarded.exists() && !files(&discarded, "-replica.json").is_empty()
+            // The file has the whole replica, or only its tail if the node had not stored that the message is committed.
+            let has_message = |file| fs::read_to_string(file).is_ok_and(|text| text.contains("only on the late node"));
+            has_stopped || discarded.exists() && files(&discarded, ".json").into_iter().any(has_message)
         }
         Err(refusal) => refusal.reason().contains("diverges"),
     });
