@@ -226,6 +226,29 @@ fn a_node_returns_only_through_a_snapshot_from_after_its_removal() {
 }
 
 #[test]
+fn a_node_that_restarts_during_its_catch_up_takes_over_the_term_starts() {
+    let mut cluster = Cluster::new();
+    cluster.close_and_reopen();
+    let starts = cluster.nodes[0].record_term_starts();
+    assert!(!starts.is_empty());
+    cluster.is_disk_full = true;
+    cluster.nodes[0].set_members(GROUP, vec![member(0), member(1)], vec![member(2)]);
+    cluster.run();
+
+    let (log, now) = (cluster.nodes[2].log.clone(), cluster.now);
+    cluster.nodes[2] = Node::open(member(2), Config::default(), log, &[start(None)], now).unwrap();
+    for peer in 0..2 {
+        cluster.nodes[peer].link_down(member(2), true, now);
+        cluster.nodes[peer].link_up(member(2), now);
+        cluster.nodes[2].link_up(member(peer), now);
+    }
+    cluster.is_disk_full = false;
+    cluster.run();
+    assert!(!has_tombstone(&cluster.nodes[2].log, GROUP));
+    assert_eq!(cluster.nodes[2].record_term_starts(), starts);
+}
+
+#[test]
 fn a_snapshot_is_abandoned_for_compaction_unless_a_majority_needs_its_receiver() {
     let mut cluster = Cluster::new();
     cluster.close_and_reopen();
