@@ -23,7 +23,7 @@ pub struct Config {
     /// The ticks between heartbeats. Several fit into the election timeout, so that a lost one causes no election.
     pub heartbeat_ticks: u32,
     /// How long a follower promises, with each heartbeat response, not to support another leader. It is the lease duration on a fast
-    /// network, and the minimum failover time. It must be well above the response time of a busy machine.
+    /// network, and a failover waits for the rest of it. It must exceed the renewal interval by more than the response time of a busy machine.
     pub promise: Duration,
     /// Largest payload of an entry in bytes. Larger ones are refused, because the log limits the size of a record.
     pub max_entry_bytes: usize,
@@ -59,7 +59,7 @@ impl Default for Config {
             tick: Duration::from_millis(50),
             election_ticks: 20,
             heartbeat_ticks: 3,
-            promise: Duration::from_millis(100),
+            promise: Duration::from_millis(115),
             max_entry_bytes: 16 << 20,
             append_bytes: 256 << 10,
             inflight_appends: 64,

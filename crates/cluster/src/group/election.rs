@@ -35,8 +35,10 @@ const CACHE_ELECTION_TIMEOUTS: u32 = 3;
 /// A learner forgets a silent leader after this many election timeouts. No election depends on it, so it tolerates a slow link.
 const LEARNER_ELECTION_TIMEOUTS: usize = 3;
 
-/// The renewals per lease duration. The lease survives a lost response.
+/// The renewals per lease duration on a slow network. The lease survives a late response.
 const RENEWALS_PER_LEASE: u32 = 4;
+/// The interval of the renewals on a fast network. It equals the default tick, so that they need no wake-up of their own.
+const MIN_RENEWAL_INTERVAL: Duration = Duration::from_millis(50);
 /// A promise is extended by this many measured round trips, so that the lease outlasts the responses in flight.
 const ROUND_TRIPS: u32 = 4;
 
@@ -244,13 +246,14 @@ impl Group {
 
     /// Sends lease heartbeats if they are due. Raft's own heartbeats are too infrequent and cost more.
     pub(crate) fn renew_lease(&mut self, now: Duration, out: &mut Output) {
-        let interval = self.promise() / RENEWALS_PER_LEASE;
+        let promise = self.promise();
+        let interval = MIN_RENEWAL_INTERVAL.clamp(promise / RENEWALS_PER_LEASE, promise / 2);
         // A renewal that is almost due is sent early, so that all groups share one frame.
         if !self.needs_lease_renewal() || now + interval / 2 < self.renew_lease_at {
             return;
         }
         self.renew_lease_at = now + interval;
-        let stamp = Stamp { sent: now, promise: self.promise(), is_renewal: true };
+        let stamp = Stamp { sent: now, promise, is_renewal: true };
         let (configuration, raft) = (self.configuration(), &self.raft.raft);
         let mut voters = [&configuration.voters[..], &configuration.outgoing[..]].concat();
         voters.sort_unstable();

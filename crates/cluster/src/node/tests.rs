@@ -707,3 +707,22 @@ fn a_former_leader_has_no_transfer() {
     assert!(!follower.is_receiving(), "the new leader ends the transfer");
     assert!(!follower.receive_offer(3, 2), "a late offer is refused");
 }
+
+#[test]
+fn an_idle_leader_renews_its_lease_without_wake_ups_between_ticks() {
+    let mut lied = Lied::new(1);
+    lied.elect();
+    assert!(lied.led);
+    let mut renewals = 0;
+    for _ in 0..10 {
+        let previous = std::mem::replace(&mut lied.now, lied.node.deadline());
+        assert_eq!(lied.now - previous, Config::default().tick);
+        lied.node.tick(lied.now);
+        let sends = lied.node.turn(lied.now).sends;
+        let is_raft = |sent: &Outgoing| {
+            matches!(wire::decode(&sent.to_bytes(), lied.node.me(), MemberId::of([2; 16])), Ok(PeerMessage::Raft(_)))
+        };
+        renewals += usize::from(sends.iter().any(|(_, sent)| is_raft(sent)));
+    }
+    assert_eq!(renewals, 10);
+}
