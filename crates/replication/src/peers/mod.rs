@@ -535,11 +535,13 @@ impl Peers {
         self.link(member).map(ExchangeLink)
     }
 
+    /// Consecutive messages for one peer share a write, and so a wake-up of that peer.
     pub(crate) fn send_raft(&self, messages: Vec<(MemberId, Outgoing)>) {
-        let links = self.links.read();
-        for (to, message) in messages {
+        let (links, mut messages) = (self.links.read(), messages.into_iter().peekable());
+        while let Some((to, first)) = messages.next() {
             if let Some(link) = links.get(&to) {
-                link.send(message);
+                let rest = std::iter::from_fn(|| Some(messages.next_if(|(next, _)| *next == to)?.1));
+                link.send_all(std::iter::once(first).chain(rest));
             }
         }
     }

@@ -31,7 +31,7 @@ use super::socket::Socket;
 const WRITE_BYTES: usize = 256 * 1024;
 /// The most buffers in one system call.
 const MAX_IO_SLICES: usize = 64;
-/// The largest message that its sender writes. Copying a larger one would delay the sender.
+/// The most bytes that a sender writes itself. Copying more would delay it.
 const SHORT_BYTES: usize = 4096;
 /// The most bytes of Raft entries in the outbox. Further appends are dropped.
 const MAX_APPEND_BYTES: usize = 32 << 20;
@@ -124,19 +124,25 @@ impl Link {
     /// Writes or queues a message. Raft repeats a message that the outbox refuses. A user message of any class is repeated only on the
     /// next link, so its refusal closes this one.
     pub(crate) fn send(self: &Arc<Self>, message: Outgoing) {
-        self.sent_bytes.fetch_add(message.len(), Ordering::Relaxed);
-        let (is_user, is_short) = (message.is_user(), message.len() <= SHORT_BYTES);
-        let was_empty = {
-            let mut outbox = self.outbox.lock();
-            let was_empty = outbox.waiting() == 0;
+        self.send_all([message]);
+    }
+
+    /// Like [`Self::send`], with one write for all messages.
+    pub(crate) fn send_all(self: &Arc<Self>, messages: impl IntoIterator<Item = Outgoing>) {
+        let mut outbox = self.outbox.lock();
+        let (was_empty, mut bytes) = (outbox.waiting() == 0, 0);
+        for message in messages {
+            bytes += message.len();
+            let is_user = message.is_user();
             if !outbox.push(message) && is_user && !self.is_closed() {
                 tracing::error!(
                     "inter-node message is too large, or the send queue is full; closing the inter-node connection"
                 );
                 self.close();
             }
-            was_empty
-        };
+        }
+        drop(outbox);
+        self.sent_bytes.fetch_add(bytes, Ordering::Relaxed);
         let is_corked = CORKED.with_borrow_mut(|corked| {
             let Some(links) = corked else { return false };
             if !links.iter().any(|link| Arc::ptr_eq(link, self)) {
@@ -144,7 +150,7 @@ impl Link {
             }
             true
         });
-        if !(is_corked || is_short && was_empty && self.write_now()) {
+        if !(is_corked || bytes <= SHORT_BYTES && was_empty && self.write_now()) {
             self.ready.notify_one();
         }
     }
