@@ -44,7 +44,7 @@ fuzz_target!(|input: &[u8]| {
         let status = log.status(group).expect("listed");
         let first = status.compacted.0.next();
         let _ = log.entries(group, first, u64::MAX);
-        let entry = Entry { index: status.last.next(), term: Term(9), tag: 0, payload: b"next".as_slice().into(), tail: Default::default() };
+        let entry = Entry::new(status.last.next(), Term(9), 0, b"next".as_slice().into());
         let operations = vec![Operation::Append(entry)];
         log.submit(Submission { group, ticket: Ticket(1), critical: false, lazy: false, operations });
     }

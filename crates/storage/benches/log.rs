@@ -52,7 +52,7 @@ struct Submitter {
 impl Submitter {
     fn batch(&mut self) {
         let index = Index(self.next);
-        let entry = Entry { index, term: Term(1), tag: 0, payload: self.payload.clone(), tail: Bytes::new() };
+        let entry = Entry::new(index, Term(1), 0, self.payload.clone());
         let mut operations = vec![Operation::Append(entry)];
         if self.next > 1 {
             operations.push(Operation::CompactTo { index: index.previous(), term: Term(1) });

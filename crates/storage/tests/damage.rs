@@ -334,7 +334,7 @@ fn assert_segments(store: &Store, model: &Model) {
     let mut count = 0;
     for queue in 0..3 {
         for message in store.segments.read_queue(GROUP, QueueKey(queue), 0, u64::MAX).unwrap() {
-            assert_eq!(message.body, model.entries[message.sequence as usize - 1].payload);
+            assert_eq!(message.body, *model.entries[message.sequence as usize - 1].payload());
             count += 1;
         }
     }
@@ -390,7 +390,7 @@ fn a_flipped_bit_in_a_segment_never_reaches_a_reader() {
             match store.segments.read_queue(GROUP, QueueKey(queue), 0, u64::MAX) {
                 Ok(messages) => {
                     for message in messages {
-                        assert_eq!(message.body, model.entries[message.sequence as usize - 1].payload, "byte {at}");
+                        assert_eq!(message.body, *model.entries[message.sequence as usize - 1].payload(), "byte {at}");
                     }
                 }
                 Err(error) => assert!(damage(error).file.ends_with(&path)),
@@ -412,7 +412,7 @@ fn lost_entries(store: &Store, model: &Model, end: Index) -> Vec<u64> {
                 assert_eq!(entry.payload, "");
                 lost.push(entry.index.0);
             } else {
-                assert_eq!(entry.payload, model.entries[entry.index.0 as usize - 1].payload);
+                assert_eq!(entry.payload, *model.entries[entry.index.0 as usize - 1].payload());
                 assert_eq!(store.log.read(entry.location).unwrap(), entry.payload);
             }
         }
@@ -538,7 +538,7 @@ fn payload_damage_in_an_older_file_is_found_by_the_reader_when_opening_is_quick(
     let found = damage(Model::read(&store.log, GROUP).unwrap_err());
     assert!(found.file.ends_with(path) && found.offset == start as u64, "{found}");
     let later = store.log.entries(GROUP, model.last(), 10_000).unwrap();
-    assert_eq!(later[0].payload, model.entries.back().unwrap().payload, "the rest is readable");
+    assert_eq!(later[0].payload, *model.entries.back().unwrap().payload(), "the rest is readable");
 }
 
 #[test]

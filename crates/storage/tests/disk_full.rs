@@ -101,7 +101,9 @@ fn on_a_full_disk_acks_are_still_written_and_publishing_resumes_with_space() {
         opened.write(again(index)).unwrap();
     }
     let model = Model::read(&opened.log, GroupId(1)).unwrap();
-    assert!(model.entries.iter().all(|entry| entry.payload.len() == 3000 && entry.payload[0] == entry.index.0 as u8));
+    assert!(
+        model.entries.iter().all(|entry| entry.payload().len() == 3000 && entry.payload()[0] == entry.index.0 as u8)
+    );
     assert_eq!(model.last(), Index(failed + 29));
 }
 
@@ -204,7 +206,7 @@ fn a_failed_sync_is_final() {
     fs.lose_power();
     let opened = open(&fs, small_options());
     let model = Model::read(&opened.log, GroupId(1)).unwrap();
-    assert_eq!(model.entries[0].payload, "kept");
+    assert_eq!(model.entries[0].payload(), "kept");
     assert!(model.entries.len() <= 2);
 }
 

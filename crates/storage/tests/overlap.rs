@@ -230,6 +230,6 @@ fn a_power_loss_during_overlapping_syncs_keeps_every_reported_entry() {
         assert_eq!(recovered.damage, [], "seed {seed}");
         let model = Model::read(&log, GroupId(1)).unwrap();
         assert!(model.last().0 >= reported, "seed {seed}: {} of {reported}", model.last());
-        assert!(model.entries.iter().all(|entry| entry.payload == payload(entry.index.0)), "seed {seed}");
+        assert!(model.entries.iter().all(|entry| *entry.payload() == payload(entry.index.0)), "seed {seed}");
     }
 }

@@ -26,7 +26,7 @@ impl Completion for Ignored {
 
 fn append(index: u64, term: u64, bytes: usize) -> Operation {
     let (index, term, payload) = (Index(index), Term(term), Bytes::from(vec![term as u8; bytes]));
-    Operation::Append(Entry { index, term, tag: 0, payload, tail: Bytes::new() })
+    Operation::Append(Entry::new(index, term, 0, payload))
 }
 
 fn open(fs: &Arc<SimFs>) -> (Log, Writer) {

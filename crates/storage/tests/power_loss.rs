@@ -128,10 +128,10 @@ impl Run {
                         let Some(at) = index.0.checked_sub(group.now().compacted.0.0 + 1) else { continue };
                         let Some(entry) = group.states[0].1.entries.get(at as usize) else { continue };
                         let read = opened.log.read(location);
-                        if self.rng.one_in(6) && read.as_ref().is_ok_and(|read| *read == entry.payload) {
+                        if self.rng.one_in(6) && read.as_ref().is_ok_and(|read| *read == *entry.payload()) {
                             let FileKind::Log(file) = location.file.kind() else { panic!("written to the log") };
-                            opened.log.retain(file, needed(&entry.payload));
-                            self.live.push((location, entry.payload.clone()));
+                            opened.log.retain(file, needed(entry.payload()));
+                            self.live.push((location, entry.payload().clone()));
                         }
                     }
                 }
@@ -203,7 +203,7 @@ fn needed(payload: &Bytes) -> u64 {
 }
 
 fn summary(model: &Model) -> (Index, Vec<(Term, usize)>, Bytes) {
-    let entries = model.entries.iter().map(|entry| (entry.term, entry.payload.len())).collect();
+    let entries = model.entries.iter().map(|entry| (entry.term, entry.payload().len())).collect();
     (model.compacted.0, entries, model.hard_state.clone())
 }
 
@@ -240,7 +240,7 @@ fn entry(rng: &mut SimRng, index: Index, term: u64) -> Operation {
     };
     let seed = rng.next_u64();
     let payload: Vec<u8> = (0..length).map(|at| (seed >> (at % 57)) as u8).collect();
-    Operation::Append(Entry { index, term: Term(term), tag: seed as u8, payload: payload.into(), tail: Bytes::new() })
+    Operation::Append(Entry::new(index, Term(term), seed as u8, payload.into()))
 }
 
 fn run(seed: u64) {

@@ -83,7 +83,7 @@ fn many_submitters_are_all_answered_and_found_after_a_restart() {
     for group in 1..=4u32 {
         let model = Model::read(&log, GroupId(group)).unwrap();
         assert_eq!(model.last(), Index(ENTRIES));
-        assert!(model.entries.iter().all(|entry| entry.payload == vec![group as u8; 5000]));
+        assert!(model.entries.iter().all(|entry| *entry.payload() == vec![group as u8; 5000]));
     }
     threads.close();
 }

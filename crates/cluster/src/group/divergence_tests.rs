@@ -38,7 +38,7 @@ impl Member {
         let (log, mut writer, _) = Log::open(fs, "log".as_ref(), identity, options, Arc::new(Ignored)).unwrap();
         let append = |index| {
             let (index, term, payload) = (Index(index), Term(1), Bytes::from_static(b"entry"));
-            Operation::Append(Entry { index, term, tag: PROPOSED_TAG, payload, tail: Bytes::new() })
+            Operation::Append(Entry::new(index, term, PROPOSED_TAG, payload))
         };
         let (group, operations) = (GroupId(1), (1..=last).map(append).collect());
         log.submit(Submission { group, ticket: Ticket(1), critical: false, lazy: false, operations });

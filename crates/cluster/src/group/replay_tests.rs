@@ -30,7 +30,7 @@ fn entries_are_read_from_disk_only_as_fast_as_they_are_applied() {
     let (group, payload) = (GroupId(1), Bytes::from(vec![1; ENTRY_BYTES]));
     let append = |index| {
         let (index, term, payload) = (Index(index), Term(1), payload.clone());
-        Operation::Append(Entry { index, term, tag: PROPOSED_TAG, payload, tail: Bytes::new() })
+        Operation::Append(Entry::new(index, term, PROPOSED_TAG, payload))
     };
     let operations = (1..=ENTRIES).map(append).collect();
     log.submit(Submission { group, ticket: Ticket(1), critical: false, lazy: false, operations });

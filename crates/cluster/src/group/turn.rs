@@ -130,14 +130,8 @@ impl Group {
         let (term, kind, payload) = (entry.term, entry.get_entry_type(), cache::payload(entry));
         let cached = Cached { term, kind, payload: payload.clone(), write: self.writes.next_id(), location: None };
         self.raft.mut_store().append(entry.index, cached);
-        let (index, term) = (Index(entry.index), Term(entry.term));
-        write.operations.push(Operation::Append(Entry {
-            index,
-            term,
-            tag: cache::tag(kind),
-            payload: payload.bytes,
-            tail: payload.tail,
-        }));
+        let entry = Entry::with_tail(Index(entry.index), Term(term), cache::tag(kind), payload.bytes, payload.tail);
+        write.operations.push(Operation::Append(entry));
     }
 
     fn take_snapshot(&mut self, snapshot: &raft::eraftpb::Snapshot, write: &mut Write) {

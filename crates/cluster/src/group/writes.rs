@@ -221,5 +221,5 @@ impl Writes {
 }
 
 fn entry_bytes(operation: &Operation) -> usize {
-    if let Operation::Append(entry) = operation { entry.payload.len() + entry.tail.len() } else { 0 }
+    if let Operation::Append(entry) = operation { entry.payload_bytes() } else { 0 }
 }

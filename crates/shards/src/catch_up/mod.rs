@@ -425,8 +425,7 @@ impl Transfers {
         let (log, group) = (state.reader.log(), incoming_group(state.group.id()));
         let submit = |payload| {
             (*last_ticket, *last_index) = (*last_ticket + 1, last_index.next());
-            let operations =
-                vec![Operation::Append(Entry { index: *last_index, term: TERM, tag: 0, payload, tail: Bytes::new() })];
+            let operations = vec![Operation::Append(Entry::new(*last_index, TERM, 0, payload))];
             log.submit(Submission { group, ticket: Ticket(*last_ticket), critical: false, lazy: false, operations });
             *last_index
         };

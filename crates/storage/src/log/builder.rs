@@ -181,7 +181,7 @@ impl Operation {
                 term: entry.term,
                 tag: entry.tag,
                 length: entry.payload_bytes() as u32,
-                crc: crc32c::crc32c_append(crc_fast::crc32_iscsi(&entry.payload), &entry.tail),
+                crc: entry.crc,
             }),
             Operation::HardState(state) => Record::HardState { group, state: state.clone() },
             Operation::Truncate { from } => Record::Truncate { group, from: *from },
@@ -218,7 +218,7 @@ mod tests {
         for length in 0..=BLOCK_BYTES as usize {
             let (index, term) = (Index(1), Term(1));
             let operations = vec![
-                Operation::Append(Entry { index, term, tag: 0, payload: vec![7; length].into(), tail: Bytes::new() }),
+                Operation::Append(Entry::new(index, term, 0, vec![7; length].into())),
                 Operation::HardState(Bytes::from_static(b"state")),
                 Operation::Truncate { from: index },
                 Operation::CompactTo { index, term },

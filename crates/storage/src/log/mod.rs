@@ -152,17 +152,34 @@ pub struct Entry {
     pub index: Index,
     /// Its term.
     pub term: Term,
-    /// The caller's, stored as it is (raft's entry type).
+    /// The caller's entry type, which the log stores unchanged.
     pub tag: u8,
-    /// Written from where it is, without a copy.
-    pub payload: Bytes,
-    /// Written right behind the payload, and read back as its end: so that who has something to add need not copy the one to the other.
-    pub tail: Bytes,
+    payload: Bytes,
+    tail: Bytes,
+    /// The checksum of the payload and its tail.
+    crc: u32,
 }
 
 impl Entry {
-    /// Bytes of the payload with its tail.
-    pub(crate) fn payload_bytes(&self) -> usize {
+    /// Computes the checksum of the payload. The caller's thread has the bytes in its CPU cache, and the writer thread is shared by
+    /// all groups.
+    pub fn new(index: Index, term: Term, tag: u8, payload: Bytes) -> Self {
+        Self { index, term, tag, crc: crc_fast::crc32_iscsi(&payload), payload, tail: Bytes::new() }
+    }
+
+    /// Like [`Self::new`], for a payload in two pieces. They are read back as one.
+    pub fn with_tail(index: Index, term: Term, tag: u8, payload: Bytes, tail: Bytes) -> Self {
+        let entry = Self::new(index, term, tag, payload);
+        Self { crc: crc32c::crc32c_append(entry.crc, &tail), tail, ..entry }
+    }
+
+    /// The payload without its tail.
+    pub fn payload(&self) -> &Bytes {
+        &self.payload
+    }
+
+    /// The length of the payload with its tail.
+    pub fn payload_bytes(&self) -> usize {
         self.payload.len() + self.tail.len()
     }
 }

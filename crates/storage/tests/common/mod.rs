@@ -112,13 +112,7 @@ impl Model {
                 assert_eq!(entry.index, model.last().next());
                 assert_eq!(log.term(group, entry.index), Some(entry.term));
                 let payload = Bytes::copy_from_slice(&entry.payload);
-                model.entries.push_back(Entry {
-                    index: entry.index,
-                    term: entry.term,
-                    tag: entry.tag,
-                    payload,
-                    tail: Bytes::new(),
-                });
+                model.entries.push_back(Entry::new(entry.index, entry.term, entry.tag, payload));
             }
         }
         Ok(model)
@@ -132,11 +126,5 @@ pub fn submission(group: u32, ticket: u64, operations: Vec<Operation>) -> Submis
 
 /// Appends one entry.
 pub fn append(index: u64, term: u64, payload: impl Into<Bytes>) -> Operation {
-    Operation::Append(Entry {
-        index: Index(index),
-        term: Term(term),
-        tag: 0,
-        payload: payload.into(),
-        tail: Bytes::new(),
-    })
+    Operation::Append(Entry::new(Index(index), Term(term), 0, payload.into()))
 }
