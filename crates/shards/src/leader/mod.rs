@@ -48,6 +48,8 @@ const SETTLE_MS: u64 = 5;
 /// expired deadline moves a turn to the shard's task.
 /// The acknowledgement of a deferred message waits for two entries, and must be on disk within 50 ms.
 const DEFER_MS: u64 = 16;
+/// A turn on the log thread rounds the deadline of settlements up to a multiple of this, so that those of several shards share a sync.
+const SETTLE_STEP_MS: u64 = 8;
 /// The delay before a refused proposal is repeated.
 const RETRY_MS: u64 = 10;
 /// The polling interval and the delay of settlements while a log is full. The log's reserve must last until consumers free space.
@@ -344,10 +346,11 @@ impl Leader {
             entry.end_deferral();
         }
         let is_deferring = !entry.deferred.is_empty();
-        self.settlements.schedule(now_ms, is_deferring, || match is_deferring || cx.connections.is_inline {
-            _ if cx.env.is_log_full() => FULL_LOG_MS,
-            true => DEFER_MS,
-            false => SETTLE_MS,
+        self.settlements.schedule(now_ms, is_deferring, |since_ms| match cx.connections.is_inline {
+            _ if cx.env.is_log_full() => since_ms + FULL_LOG_MS,
+            _ if is_deferring => since_ms + DEFER_MS,
+            true => (since_ms + DEFER_MS).next_multiple_of(SETTLE_STEP_MS),
+            false => since_ms + SETTLE_MS,
         });
         if !self.is_entry_due() && self.settlements.due_at_ms().is_none_or(|due| due > now_ms) {
             if self.settlements.due_at_ms().is_none() {

@@ -43,11 +43,12 @@ impl Settlements {
         self.is_urgent |= queues.has_unfinished_work() && !self.journals.is_empty() && !env.is_log_full();
     }
 
-    /// Sets the time at which the next entry is due, if settlements or deferred messages wait for it.
-    pub(super) fn schedule(&mut self, now_ms: u64, has_deferred: bool, delay_ms: impl FnOnce() -> u64) {
+    /// Sets the time at which the next entry is due, if settlements or deferred messages wait for it. `due_ms` derives that time from the
+    /// start of the wait.
+    pub(super) fn schedule(&mut self, now_ms: u64, has_deferred: bool, due_ms: impl FnOnce(u64) -> u64) {
         let since = self.waiting_ms.map_or(now_ms, |(since, _)| since);
         let is_waiting = has_deferred || !self.unlogged.is_empty() || !self.journals.is_empty();
-        self.waiting_ms = is_waiting.then(|| (since, since + delay_ms()));
+        self.waiting_ms = is_waiting.then(|| (since, due_ms(since)));
     }
 
     pub(super) fn due_at_ms(&self) -> Option<u64> {

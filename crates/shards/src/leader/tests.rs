@@ -962,3 +962,17 @@ fn the_loss_of_a_node_requeues_only_under_a_lease_that_was_requested_after_it() 
         assert_eq!(it.queues.queue(QUEUE).unwrap().counts().consumers, consumers);
     }
 }
+
+#[test]
+fn acknowledgements_on_the_log_thread_share_their_deadlines() {
+    let deadline_of_acknowledgement = |at_ms| {
+        let mut it = Fixture::new(None);
+        it.send(1, [consume(), publish(1)]);
+        it.run_for(500);
+        let (outcome, sequences) = (queue::Outcome::Ack, queue::Intervals::one(queue::Sequence(0)));
+        (it.connections.is_inline, it.now_ms) = (true, at_ms - FULL_LOG_MS);
+        it.send(2, [Op::Settle { queue: QUEUE, consumer: CONSUMER, outcome, sequences }]);
+        it.leader.next_timer(&it.queues)
+    };
+    assert_eq!([2001, 2008, 2009].map(deadline_of_acknowledgement), [2024, 2024, 2032].map(Some));
+}
