@@ -17,7 +17,7 @@ use super::sockets::{Output, Sockets};
 
 /// A batch leaves with the first round in which it has this age or this size. The broker has the same limits.
 const BATCH_INTERVAL: Duration = Duration::from_millis(20);
-const BATCH_BYTES: usize = 256 << 10;
+const BATCH_BYTES: usize = 1 << 20;
 
 /// The leader's view of a follower. Its index is the ID of its connection.
 struct Replica {

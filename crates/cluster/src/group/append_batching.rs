@@ -12,8 +12,7 @@ use raft::eraftpb::Message;
 
 use super::{Group, Output};
 
-/// The longest time for which a message is held. A commit waits this much longer when one of the fastest voters stalls. It is close to
-/// the interval of the lease renewals, which then share the wake-up and the frame of a flush.
+/// The longest time for which a message is held. A commit waits this much longer when one of the fastest voters stalls.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(20);
 /// A node batches if its entries are at most this far apart on average. Below that rate, the saving is not worth a delay.
 const MAX_ENTRY_INTERVAL: Duration = Duration::from_millis(5);
@@ -22,7 +21,7 @@ const RATE_WINDOW: Duration = Duration::from_millis(100);
 /// A batch with this many entries is sent at once. It must stay below `Config::inflight_appends`, which also counts held messages.
 const MAX_HELD_ENTRIES: usize = 32;
 /// A batch with this many bytes is sent at once, because its sync is then a small part of its cost.
-const MAX_HELD_BYTES: usize = 256 << 10;
+const MAX_HELD_BYTES: usize = 1 << 20;
 /// A new sample contributes one part in this many to a smoothed response time.
 const SMOOTHING: u32 = 8;
 
