@@ -17,8 +17,8 @@ use crate::{
 };
 
 const BLOCK: usize = BLOCK_BYTES as usize;
-/// The largest single write. The buffer stays in the CPU cache, and a usual frame fits.
-const BUFFER_BYTES: usize = 1 << 20;
+/// The largest single write. The device is idle between two writes, so a large frame should need few of them.
+const BUFFER_BYTES: usize = DirectBuffer::BYTES;
 
 /// The direct descriptor of the current file, and the aligned buffer.
 #[derive(Default)]
@@ -114,7 +114,7 @@ mod tests {
 
     #[test]
     fn direct_and_buffered_appends_of_any_length_leave_the_same_bytes() {
-        let (fs, path, capacity) = (SimFs::new(1), Path::new("file"), (6 << 20) + 100);
+        let (fs, path, capacity) = (SimFs::new(1), Path::new("file"), (12 << 20) + 100);
         let handle = fs.create(path).unwrap();
         handle.allocate(capacity.into()).unwrap();
         let mut file = CurrentFile {
