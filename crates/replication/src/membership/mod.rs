@@ -113,8 +113,9 @@ pub struct Membership {
     /// The epochs of the groups that have a record, from the applied metadata. They only grow, so they apply before that is current. Locked
     /// before the Raft groups.
     epochs: Mutex<BTreeMap<GroupId, u64>>,
-    /// Changes with `shard_map` and `epochs`.
-    placement_changes: watch::Sender<()>,
+    /// Notified when `shard_map` or `epochs` changes. Each task has its own channel, because a shared one wakes its receivers in random
+    /// order, and a simulation must be repeatable.
+    placement_watchers: Mutex<Vec<watch::Sender<()>>>,
     /// Notified when [`Self::neighbours`] may have changed.
     members_changed: Notify,
     /// It is never reset.
@@ -155,7 +156,7 @@ impl Membership {
             lost: RwLock::default(),
             shard_map: Mutex::default(),
             epochs: Mutex::default(),
-            placement_changes: watch::Sender::default(),
+            placement_watchers: Mutex::default(),
             members_changed: Notify::new(),
             dismissal: watch::Sender::default(),
             former_cluster: watch::Sender::default(),

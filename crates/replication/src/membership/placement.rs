@@ -68,7 +68,13 @@ impl Membership {
 
     /// Reports each later change of the placement or of an epoch.
     pub fn watch_placement(&self) -> watch::Receiver<()> {
-        self.placement_changes.subscribe()
+        let (sender, changes) = watch::channel(());
+        self.placement_watchers.lock().push(sender);
+        changes
+    }
+
+    fn notify_placement_watchers(&self) {
+        self.placement_watchers.lock().retain(|watcher| watcher.send(()).is_ok());
     }
 
     /// Takes the standbys and the epochs from the applied metadata. Unlike the other rules, they apply before it is current: a replica
@@ -89,7 +95,7 @@ impl Membership {
         for (shard, epoch) in raised.into_iter().filter_map(|(group, epoch)| Some((group_shard(group)?, epoch))) {
             self.groups.table().durable_mailbox(shard).send(ShardInput::Recovered(cluster::first_term(epoch)));
         }
-        self.placement_changes.send_replace(());
+        self.notify_placement_watchers();
     }
 
     /// Whether leaders announce their shards. That must not wait for current metadata: a node without a replica has only a short time to
@@ -319,7 +325,7 @@ impl Membership {
                 }
             }
         });
-        self.placement_changes.send_replace(());
+        self.notify_placement_watchers();
     }
 
     /// Applies the timeout of the restricted elections after a restart. It is called periodically.

@@ -116,10 +116,17 @@ fn run_seeds(default_seeds: u64, run: fn(u64) -> Summary) {
 
 #[test]
 fn the_same_seed_gives_the_same_run() {
-    for seed in 0..5 {
-        let (one, other) = (run(seed), run(seed));
-        let diverged_at = one.trace.iter().zip(&other.trace).position(|(one, other)| one != other);
-        assert_eq!(diverged_at, None, "seed {seed}: the runs differ from this millisecond on");
-        assert_eq!(one, other);
-    }
+    (0..5).for_each(|seed| assert_repeatable(seed, run));
+}
+
+#[test]
+fn the_same_seed_gives_the_same_run_while_the_cluster_scales() {
+    assert_repeatable(0, |seed| run_plan(seed, Plan::Scaling));
+}
+
+fn assert_repeatable(seed: u64, run: fn(u64) -> Summary) {
+    let (one, other) = (run(seed), run(seed));
+    let diverged_at = one.trace.iter().zip(&other.trace).position(|(one, other)| one != other);
+    assert_eq!(diverged_at, None, "seed {seed}: the runs differ from this millisecond on");
+    assert_eq!(one, other);
 }
