@@ -73,6 +73,8 @@ impl FeatureLevel {
     pub const LOGGED_REJECTIONS: Self = Self(22);
     /// Reads of a remote stream that return the chunk headers too.
     pub const CHUNK_HEADERS: Self = Self(23);
+    /// Deliveries that refer to the message of an earlier delivery.
+    pub const REPEATED_MESSAGES: Self = Self(24);
     /// The level of this build.
-    pub const CURRENT: Self = Self::CHUNK_HEADERS;
+    pub const CURRENT: Self = Self::REPEATED_MESSAGES;
 }

@@ -52,4 +52,4 @@ pub use table::{Announcement, InlineLimits, InlineTurn, ShardLoad, ShardTable};
 pub use time::{CLOCK_TOLERANCE_MS, ClockStatus, ClusterTime, recorded_clock_lead};
 pub use timeouts::Timeouts;
 pub use transport::{CommandConnection, Credentials};
-pub use wire::{ExchangeStateBatch, NodeMessage, PeerRequest, ShardStatus, encode_batch};
+pub use wire::{ExchangeStateBatch, NodeMessage, PeerRequest, ShardStatus, encode_batch, encode_events};

@@ -1,6 +1,6 @@
 //! Three nodes are one broker: whatever node a client talks to, and whichever of them dies.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::thread;
 use std::time::Duration;
@@ -429,4 +429,32 @@ fn data_of_a_cluster_is_refused_by_a_node_alone_and_the_other_way_round() {
     alone.kill();
     let reason = refusal(Setup { data_dir: Some(alone.data_dir()), ..cluster.setup(0).clone() });
     assert!(reason.contains("belongs to a standalone node"), "{reason}");
+}
+
+#[test]
+fn the_consumers_on_every_node_receive_each_message_of_a_fanout() {
+    const QUEUES: usize = 24;
+    let cluster = Cluster::start();
+    let mut clients: Vec<Wire> = (0..3).map(|number| Wire::open(cluster.node(number))).collect();
+    let queues = Vec::from_iter((0..QUEUES).map(|number| format!("q{number}")));
+    let mut publisher = Wire::open(cluster.node(0));
+    for (number, queue) in queues.iter().enumerate() {
+        publisher.call(queue_declare(queue).with(|m| m.durable = true));
+        publisher.call(queue_bind(queue, "amq.fanout", ""));
+        clients[number % 3].call(consume(queue, queue));
+    }
+    publisher.call(confirm::Select::default());
+    let bodies = [("a", 1000), ("b", 1000), ("c", 10), ("d", 20_000)].map(|(fill, bytes)| fill.repeat(bytes));
+    for body in &bodies {
+        publisher.publish_with(publish("amq.fanout", ""), persistent(), body);
+    }
+    publisher.all_confirmed(1..=4);
+    for client in &mut clients {
+        let mut received = BTreeMap::<String, Vec<String>>::new();
+        for _ in 0..QUEUES / 3 * bodies.len() {
+            let message = client.delivery();
+            received.entry(message.method.consumer_tag.to_string()).or_default().push(message.text().to_owned());
+        }
+        assert!(received.values().all(|it| *it == bodies), "a consumer has received other bodies");
+    }
 }

@@ -23,7 +23,7 @@ use inboxes::{Event, ExchangeStateSync, FeatureLevel, Progress, Request, ShardAd
 use queue::{Batch, ConsumerSpec, Holding, Message, Op, QueueId};
 use topology::{ExchangeState, ShardId, Stamp};
 
-use self::events::{put_event, read_event};
+use self::events::{put_events, read_events};
 use self::fields::{Reader, Writer};
 use self::ops::{put_op, read_op};
 pub(crate) use self::run_history::{REMEMBERED_RUNS, RunHistory};
@@ -185,15 +185,7 @@ impl NodeMessage {
                 out.number(*session);
                 put_request(&mut out, request);
             }
-            Self::ToForwarder { shard, session, events } => {
-                out.byte(2);
-                out.shard(*shard);
-                out.number(*session);
-                for (connection, event) in events {
-                    out.number(*connection);
-                    put_event(&mut out, event);
-                }
-            }
+            Self::ToForwarder { shard, session, events } => return encode_events(*shard, *session, events, false),
             Self::Changes(changes) => {
                 out.byte(3);
                 out.shared(changes);
@@ -345,6 +337,17 @@ impl NodeMessage {
     }
 }
 
+/// Encodes a [`NodeMessage::ToForwarder`]. With `may_repeat`, which needs [`FeatureLevel::REPEATED_MESSAGES`], the deliveries of a
+/// fanout share one copy of their message.
+pub fn encode_events(shard: ShardAddress, session: u64, events: &[(u64, Event)], may_repeat: bool) -> Vec<Bytes> {
+    let mut out = Writer::default();
+    out.byte(2);
+    out.shard(shard);
+    out.number(session);
+    put_events(&mut out, events, may_repeat);
+    out.finish()
+}
+
 /// Encodes a borrowed batch as a [`NodeMessage::ToLeader`], with only its `wanted` ops.
 pub fn encode_batch(
     shard: ShardAddress,
@@ -365,15 +368,7 @@ pub fn encode_batch(
 fn read_message(input: &mut Reader<'_>) -> Read<NodeMessage> {
     Some(match input.byte()? {
         1 => NodeMessage::ToLeader { shard: input.shard()?, session: input.number()?, request: read_request(input)? },
-        2 => {
-            let (shard, session) = (input.shard()?, input.number()?);
-            let mut events = Vec::new();
-            while !input.rest.is_empty() {
-                let connection = input.number()?;
-                events.push((connection, read_event(input, connection)?));
-            }
-            NodeMessage::ToForwarder { shard, session, events }
-        }
+        2 => NodeMessage::ToForwarder { shard: input.shard()?, session: input.number()?, events: read_events(input)? },
         3 => NodeMessage::Changes(input.all()),
         26 => NodeMessage::FencedChanges { applied: input.number()?, changes: input.all() },
         4 => NodeMessage::Formation(input.all()),

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use cluster::MemberId;
-use inboxes::{ConnectionHandle, Event, Limit, ShardSlot, Share, Waiter};
+use inboxes::{ConnectionHandle, Event, FeatureLevel, Limit, ShardSlot, Share, Waiter};
 use queue::{Admission, Chunk, ConsumerId, Departure, Effect, LoadedMessage, Op, QueueId, Shard, SpilledMessage};
-use replication::NodeMessage;
+use replication::encode_events;
 use rustc_hash::FxHashMap;
 use topology::ConnectionId;
 
@@ -395,9 +395,8 @@ impl ShardConnections {
                 Effect::Activity { consumer: ConsumerId { connection, local }, is_active, ready } => {
                     let remote = self.connections.get(&connection).and_then(|client| client.remote.as_ref());
                     // Nodes of earlier releases cannot decode this event. Only AMQP 1.0 clients need it.
-                    if remote.is_none_or(|remote| {
-                        context.peers().peer_supports(remote.node, inboxes::FeatureLevel::ANNOTATIONS)
-                    }) {
+                    if remote.is_none_or(|remote| context.peers().peer_supports(remote.node, FeatureLevel::ANNOTATIONS))
+                    {
                         self.send(connection, Event::Activity { consumer: local, is_active, ready });
                     }
                 }
@@ -426,7 +425,8 @@ impl ShardConnections {
     pub(crate) fn flush(&mut self, context: &ShardContext, shard: ShardSlot) {
         let claims = self.backlogs.take_claims(context.table().mailbox(shard));
         self.sessions.flush(|node, session, events| {
-            let mut parts = NodeMessage::ToForwarder { shard: context.address(shard), session, events }.encode();
+            let may_repeat = events.len() > 1 && context.peers().peer_supports(node, FeatureLevel::REPEATED_MESSAGES);
+            let mut parts = encode_events(context.address(shard), session, &events, may_repeat);
             claims.attach(node, &mut parts);
             context.peers().send_encoded(node, parts);
         });
