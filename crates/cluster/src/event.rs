@@ -164,7 +164,8 @@ pub enum Fault {
         "the log of this node diverges from the cluster's at entry {index}: other nodes were restored from older copies and continued without \
          entries that this node has. Its data is kept. If the restored nodes are a minority and no other has continued with them, stop them, restart the others one at a \
          time, and start this one again. Otherwise, to keep the cluster's history, start this node with an empty data directory. \
-         To keep this node's history, stop all nodes, restore the others from their backups again, and start this node before them"
+         To keep this node's history, stop all nodes, copy this data directory, run `warrenmq recover` on this node, and start the others with \
+         empty data directories. If that command reports missing queues, see the section 'Restore a cold backup' in the manual first"
     )]
     Diverged {
         /// The first entry that is known to differ.

@@ -8,7 +8,7 @@ use std::process::Command;
 use amq_protocol::protocol::confirm;
 use warrenmq_tests::clock::FakeClock;
 use warrenmq_tests::cluster::Cluster;
-use warrenmq_tests::methods::queue_declare;
+use warrenmq_tests::methods::{queue_declare, queue_delete};
 use warrenmq_tests::node::binary;
 use warrenmq_tests::{Node, Starting, Wire, With, eventually};
 
@@ -213,6 +213,33 @@ fn a_node_that_has_met_the_restored_nodes_does_not_reuse_its_segments() {
     assert!(log.contains("diverges"), "{log}");
     repair_without_log(&mut cluster);
     assert_has_new_history(cluster.node(0), 40);
+}
+
+#[test]
+fn a_return_to_a_late_nodes_history_keeps_the_messages_of_a_queue_that_the_others_have_deleted() {
+    let mut cluster = restore_majority_from_running_copies();
+    Wire::open(cluster.node(1)).call(queue_delete("q"));
+    // With each start, the node can receive the deletion before it notices the other history.
+    for _ in 0..3 {
+        let log = last_words(cluster.setup(0));
+        assert!(log.contains("diverges") && log.contains("warrenmq recover"), "{log}");
+    }
+    [1, 2].into_iter().for_each(|number| cluster.lose_disk(number));
+    let mut recover = Command::new(binary());
+    recover.args(["recover", "--yes", "--data-dir"]).arg(data_dir(&cluster, 0));
+    let peers = cluster.setup(0).arguments.iter().skip_while(|word| *word != "--peers");
+    let output = recover.args(peers).output().expect("the command runs");
+    assert!(output.status.success(), "{output:?}");
+    cluster.start_one(0);
+    cluster.start_missing();
+    let mut client = Wire::open(cluster.node(0));
+    if client.call(queue_declare("q").with(|m| m.durable = true)).message_count == 0 {
+        let file = files(&data_dir(&cluster, 0).join("discarded"), "-recovery.json").remove(0);
+        let mut restore = Command::new(binary());
+        restore.args(["restore", "--queue", "q", "--from"]).arg(file).arg("--data-dir").arg(data_dir(&cluster, 0));
+        assert!(restore.status().expect("the command runs").success());
+    }
+    client.has_ready("q", 41);
 }
 
 #[test]
