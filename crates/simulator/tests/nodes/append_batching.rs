@@ -36,6 +36,8 @@ fn two_followers_receive_little_more_than_one_message_per_entry() {
 #[test]
 fn entries_go_to_the_other_follower_at_once_while_one_disk_stalls() {
     let (mut scenario, queue) = Scenario::with_one_queue(0);
+    // The leader rightly waits longer for a follower while the other one is slow too.
+    scenario.world.faults.remove_long_delays();
     let [leader, one, other] = scenario.roles(queue);
     let client = scenario.client(leader);
     for followers @ [stalled, _] in [[one, other], [other, one]] {

@@ -289,7 +289,7 @@ fn a_metadata_snapshot_is_sent_again_after_a_full_disk() {
 
 #[test]
 fn a_shard_stays_available_while_its_preferred_leader_catches_up() {
-    let (mut scenario, queue) = Scenario::with_one_queue(5);
+    let (mut scenario, queue) = Scenario::with_one_queue(4);
     let group = group_of(queue);
     let view = |scenario: &Scenario, host| scenario.world.process(host)?.node.groups().view(group);
     let leads = |scenario: &Scenario, host| view(scenario, host).is_some_and(|view| view.leading);

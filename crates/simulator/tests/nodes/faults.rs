@@ -55,6 +55,11 @@ impl Faults {
         }
     }
 
+    /// Removes the occasional long delays of disks and links, which also occur while faults are disabled.
+    pub(super) fn remove_long_delays(&mut self) {
+        (self.slow_disks, self.slow_links) = (false, false);
+    }
+
     /// Whether nodes can crash in this scenario.
     pub(super) fn may_kill(&self) -> bool {
         self.crashes || self.power_cuts || self.full_disks
