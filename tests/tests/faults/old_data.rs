@@ -14,7 +14,7 @@ use warrenmq_tests::bytes::Options;
 use warrenmq_tests::clock::FakeClock;
 use warrenmq_tests::cluster::{Cluster, NAMES, free_address};
 use warrenmq_tests::http::WITH_API;
-use warrenmq_tests::methods::{consume, qos, queue_declare, reject, table, text};
+use warrenmq_tests::methods::{consume, exchange_delete, qos, queue_declare, reject, table, text};
 use warrenmq_tests::mqtt::{self, Connect, Publish};
 use warrenmq_tests::stream::{StreamClient, WITH_STREAMS};
 use warrenmq_tests::{Http, Node, Setup, Starting, Wire, With, eventually};
@@ -31,21 +31,21 @@ fn unpack(release: &str, name: &str, data_dir: &Path) {
     assert!(tar.status().expect("tar runs").success(), "{name} of {release}");
 }
 
-/// Asserts that the node has everything that the release had declared and confirmed, and nothing else.
-///
-/// The delayed message is due at the start. Each of the `crashes` since then can have duplicated it in transit.
+/// All that the release had declared and confirmed is there, and nothing else.
 #[track_caller]
-fn is_whole(node: &Node, crashes: usize) {
-    eventually("the delayed message arrives", || Wire::open(node).ready("later") > 0);
+fn is_whole(node: &Node) {
+    // What was held back is due by now.
+    eventually("the delayed message arrives", || {
+        node.ctl_ok(&["list_queues", "-s", "name", "messages"]).contains("later\t1\n")
+    });
     let listed = |words: &[&str]| {
-        let output = node.ctl_ok(words);
-        let mut lines: Vec<&str> = output.lines().filter(|line| !line.starts_with("later\t")).collect();
-        lines.sort_unstable();
+        let mut lines: Vec<String> = node.ctl_ok(words).lines().map(str::to_owned).collect();
+        lines.sort();
         lines.join("; ")
     };
     assert_eq!(
         listed(&["list_queues", "-s", "name", "messages", "policy"]),
-        "dies\t0\t; flow\t0\t; letters\t1\t; plain\t251\t; quorum\t10\t; ranked\t5\t; short\t3\tshort"
+        "dies\t0\t; flow\t0\t; later\t1\t; letters\t1\t; plain\t251\t; quorum\t10\t; ranked\t5\t; short\t3\tshort"
     );
     assert_eq!(listed(&["list_users", "-s"]), "anna\t[monitoring]; guest\t[administrator]");
     assert_eq!(listed(&["list_permissions", "-s", "-p", "v"]), "anna\t^a\t\t.*");
@@ -67,11 +67,17 @@ fn is_whole(node: &Node, crashes: usize) {
     assert_eq!(rest("ranked"), "5 4 3 2 1");
     assert_eq!(rest("short"), "8 9 10");
     assert_eq!(rest("quorum"), "1 2 3 4 5 6 7 8 9 10");
-    let late = rest("later");
-    assert!((1..=1 + crashes).any(|copies| late == vec!["late"; copies].join(" ")), "{late}");
+    assert_eq!(rest("later"), "late");
     let dead = c.get("letters").expect("it was dead-lettered");
     let headers = dead.properties.headers().clone().expect("its history");
     assert_eq!(headers.inner().get("x-first-death-queue"), Some(&AMQPValue::LongString("dies".into())));
+}
+
+/// Waits for the delayed message, and deletes its exchange. A crash could otherwise duplicate the message in transit.
+fn finish_delayed_message(node: &Node) {
+    let mut c = Wire::open(node);
+    c.has_ready("later", 1);
+    c.call(exchange_delete("late"));
 }
 
 #[test]
@@ -80,7 +86,7 @@ fn data_of_a_node_that_was_alone_opens_whole() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let data = directory.path().join("data");
         unpack(release, "alone", &data);
-        is_whole(&Node::start_as(Setup::on(&data)), 0);
+        is_whole(&Node::start_as(Setup::on(&data)));
     }
 }
 
@@ -129,8 +135,9 @@ fn data_of_a_node_that_was_alone_opens_in_a_cluster() {
         cluster.start_one(0);
         cluster.start_missing();
         cluster.is_whole();
+        finish_delayed_message(cluster.node(2));
         cluster.kill(0);
-        is_whole(cluster.node(2), 1);
+        is_whole(cluster.node(2));
     }
 }
 
@@ -141,8 +148,9 @@ fn data_of_three_nodes_opens_whole() {
             unpack(release, NAMES[number], setup.data_dir.as_ref().expect("each has its own"));
         });
         cluster.is_whole();
+        finish_delayed_message(cluster.node(2));
         cluster.kill(1);
-        is_whole(cluster.node(2), 1);
+        is_whole(cluster.node(2));
     }
 }
 
